@@ -80,8 +80,14 @@ def _overview_lines(report: Document) -> Iterator[str]:
         machine = format_bytes(report["machine_bytes"])
         yield f"{report['node_id']} uses {used}. It has no --max-memory; its machine has {machine}."
     data, resident = format_bytes(report["data_bytes"]), format_bytes(report["resident_bytes"])
-    rest = ", and the rest is reserved for the process and its buffers" if limit else ""
-    yield f"The data takes {data}{rest}. The process holds {resident} now."
+    if room_bytes := report.get("max_data_bytes"):  # Nodes before 0.15.0 do not report it.
+        yield (
+            f"The data takes {data} of the {format_bytes(room_bytes)} that are for data "
+            f"({_percent(report['data_bytes'], room_bytes)}). The rest of the limit is reserved "
+            f"for the process and its buffers. The process holds {resident} now."
+        )
+    else:
+        yield f"The data takes {data}. The process holds {resident} now."
     lookups_count = report["hits"] + report["misses"]
     hit_rate = f"{_percent(report['hits'], lookups_count)} of {lookups_count:,} lookups"
     yield (

@@ -186,8 +186,8 @@ def _explain_unknown_flag(name: str, flag: str) -> str:
     if flag == "--endpoints" and "--data-dir" in row.flags:
         why = f"{name} has no --endpoints: it needs the nodes' own machine, so run it there"
         return f"{why}. {BY_OTHER_MEANS}" if name in ("stop", "restart") else why
-    if flag == "--password-file":
-        for_servers = " Flags for the servers go after --" if row.starts_nodes else ""
+    if flag in ("--password-file", "--password", "--requirepass", "-a"):
+        for_servers = " To require a password: -- --password-file FILE" if row.starts_nodes else ""
         return f"{name} has no {flag}. To log in, set KV_PASSWORD_FILE.{for_servers}"
     is_for_servers = flag == "--cluster-secret-file" and row.starts_nodes
     owners = [other for other, its in SUBCOMMANDS.items() if flag in its.flags]

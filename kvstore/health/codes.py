@@ -73,7 +73,8 @@ class Code(StrEnum):
     PAUSED = ("PAUSED", _CRITICAL, "requests hang, because clients are paused",
         "Send `CLIENT UNPAUSE` to any node. A restart does not end a pause.", links.PAUSE_SECTION)
     MEMORY_FULL = ("MEMORY_FULL", _CRITICAL, "writes are refused, because the memory is full",
-        "Delete keys, or raise the limit with `CONFIG SET maxmemory SIZE`.", links.FULL_SECTION)
+        "Delete keys, or give the nodes more memory. If they have memory to spare, raise the limit "
+        "with `CONFIG SET maxmemory SIZE`.", links.FULL_SECTION)
     DISK_FULL = ("DISK_FULL", _CRITICAL, "writes are refused, because a disk is almost full",
         "Delete keys or old files, or enlarge the volume.", links.FULL_SECTION)
     CLIENTS_FULL = ("CLIENTS_FULL", _CRITICAL, "new clients are refused by {nodes}",
@@ -126,8 +127,9 @@ class Code(StrEnum):
     CATCHING_UP = ("CATCHING_UP", _WARNING, "{nodes} must still catch up",
         "Wait: it needs no help, and a restart would delay it. Stop no other node meanwhile.")
     MEMORY_LOW = ("MEMORY_LOW", _WARNING, "the memory is almost full",
-        "See what fills it with `kv-cluster memory`. Delete keys, or raise the limit with `CONFIG "
-        "SET maxmemory SIZE`.", links.MEMORY_SECTION)
+        "See what fills it with `kv-cluster memory`. Delete keys, or give the nodes more memory. If "
+        "they have memory to spare, raise the limit with `CONFIG SET maxmemory SIZE`.",
+        links.MEMORY_SECTION)
     MEMORY_EXCEEDED = ("MEMORY_EXCEEDED", _WARNING, "{nodes} takes more memory than its limit allows",
         "Look for large requests and replies with `CLIENT LIST`. If there are none, give the node "
         "more memory, or lower `--max-memory`.", links.MEMORY_SECTION)

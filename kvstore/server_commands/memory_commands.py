@@ -23,6 +23,7 @@ from kvstore.protocol.replies import OK, Argv, Reply, Verbatim
 from kvstore.server_commands.info import memory_stats
 from kvstore.server_commands.registration import handles
 from kvstore.service.service import Service
+from kvstore.state.memory_budget import data_bytes_max
 
 
 @handles("MEMORY DOCTOR")
@@ -55,6 +56,7 @@ def overview(service: Service) -> Document:
         "used_bytes": service.memory.used_bytes,
         "limit_bytes": service.memory.bytes_max or None,
         "data_bytes": service.store.memory_bytes,
+        "max_data_bytes": data_bytes_max(service.memory.bytes_max) or None,
         "resident_bytes": resident_bytes(),
         "machine_bytes": service.memory.host_bytes,
         "policy": service.memory.evictor.policy,

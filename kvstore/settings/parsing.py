@@ -543,7 +543,7 @@ def _toml_text(setting: Setting, value: object, origin: str) -> str:
 
 
 def _did_you_mean(wrong: str, names: Iterable[str]) -> str:
-    near = difflib.get_close_matches(wrong, names, n=1)
+    near = difflib.get_close_matches(wrong.replace("requirepass", "password-file"), names, n=1)
     return f"; did you mean {near[0]!r}?" if near else ""
 
 

@@ -47,7 +47,7 @@ def test_memory_report_fits_80_columns_and_escapes_key_names(trio: Cluster, caps
     status, text = run(capsys, trio.address(WITNESS))
 
     assert status == 0
-    assert "It has no --max-memory" in text
+    assert "that are for data" in text
     assert "Every key was examined: 3,002 of 3,002." in text
     assert ["user:*", "3,000"] in [line.split()[:2] for line in text.splitlines()]
     assert r"[red]\u001b[2J\n:smile:\udcff" in text

@@ -96,6 +96,7 @@ def test_top_level_help_fits_on_one_screen(capsys) -> None:
         ("stauts", "Did you mean status?"),
         ("snapshot f", "Did you mean backup?"),
         ("status --password-file f", "To log in, set KV_PASSWORD_FILE"),
+        ("start --requirepass secret", "To require a password: -- --password-file FILE"),
         ("stop --json", "stop has no --json: it goes with status"),
         ("status --jsno", "Did you mean --json?"),
         ("start --http-port 80", "Flags for the servers go after --"),

@@ -345,7 +345,7 @@ def test_config_file_error_names_the_file_the_key_and_the_fix(toml, text, expect
         ('max_memory: "2gb"', "expected =", 'max_memory = "2gb"'),
         ("maxmemory 2gb", "is no setting", "did you mean 'max-memory'?"),
         ("backup-command = upload s3cret", "without quotes", '["program", "argument"]'),
-        ("requirepass s3cret", "expected =", "'requirepass' is no setting"),
+        ("requirepass s3cret", "expected =", "did you mean 'password-file'?"),
     ],
 )
 @pytest.mark.parametrize("end", ["", "\r\n"])
@@ -373,6 +373,7 @@ def test_unclosed_brace_in_the_config_file_is_reported_with_its_line_number(toml
     ("argv", "message"),
     [
         (["--prot", "1"], "unknown argument '--prot'; did you mean '--port'?"),
+        (["--requirepass", "secret"], "did you mean '--password-file'?"),
         (["--nod", "b"], "unknown argument '--nod'"),
         (["stray"], "unknown argument 'stray'"),
         (["--port"], "argument --port: expected one argument"),
