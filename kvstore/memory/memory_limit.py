@@ -85,7 +85,6 @@ class MemoryLimit:
         # The size of the data without a TTL, which a volatile-* policy can't evict.
         self._lasting_bytes = 0
         self._measured_s = -math.inf
-        self._process_bytes = 0  # the part of a given --max-memory that is not for the data
         self._given_policy: MemoryPolicy = "noeviction"
         self.evictor = Evictor("noeviction", Random(), machine.key_access)
         self.pending = PendingEvictions(node)
@@ -102,7 +101,6 @@ class MemoryLimit:
         self._command_margin_bytes = memory_budget.command_margin_bytes(bytes_max)
         self.is_set = self.may_be_reached = bytes_max > 0
         self._is_default = is_default
-        self._process_bytes = 0 if is_default else bytes_max - self._data_bytes_max
         if policy != self._given_policy:
             self._given_policy = policy
             self._machine.set_access_tracking(is_lfu=policy.endswith("lfu"))
@@ -205,8 +203,12 @@ class MemoryLimit:
 
     @property
     def used_bytes(self) -> int:
-        """The size of the data, plus what a given --max-memory sets aside for the process itself."""
-        return self._counted_bytes + self._process_bytes
+        """The size of the data, plus the part of --max-memory set aside for the process itself."""
+        counted_bytes, process_bytes = self._counted_bytes, self.bytes_max - self._data_bytes_max
+        if self._is_default and counted_bytes < self._data_bytes_max:
+            # A small dataset is reported as it is, and a full node is at its limit.
+            process_bytes = process_bytes * counted_bytes**2 // self._data_bytes_max**2
+        return counted_bytes + process_bytes
 
     @property
     def is_out_of_memory(self) -> bool:

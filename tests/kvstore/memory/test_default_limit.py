@@ -97,6 +97,18 @@ def test_given_limit_replaces_the_default_until_it_is_undone() -> None:
 
 
 @simulated
+def test_used_memory_is_small_in_an_empty_node_and_reaches_the_limit_in_a_full_one() -> None:
+    (node,) = found(240).nodes
+
+    def used_mib() -> int:
+        return int(node.call("INFO", "memory").split(b"used_memory:")[1].split()[0]) // MIB
+
+    assert used_mib() == 0
+    assert fill(node, 200)[-1].code == "OOM"
+    assert used_mib() == limit_mib(node) == 160
+
+
+@simulated
 def test_explicit_zero_means_no_limit() -> None:
     (node,) = found(96, flags=("--max-memory=0",)).nodes
 
