@@ -21,7 +21,7 @@ from kvstore.persistence.snapshots import read_system_value
 from kvstore.persistence.state_schema import StateDbError
 from kvstore.protocol.arguments import encode_arg
 from kvstore.settings.config import ConfigError, Settings
-from kvstore.settings.container import IMAGE_PASSWORD_VARIABLES
+from kvstore.settings.container import IMAGE_ARGUMENT_VARIABLES, IMAGE_PASSWORD_VARIABLES
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.system_keys import HAS_NODE_PASSWORD, USER
 
@@ -39,8 +39,10 @@ def find_unused_variable(settings: Settings, environ: Mapping[str, str]) -> str:
         return ""
     # Redis ignores the variables of its images, so a node that replaces it does too. In our image,
     # they have become the node's password by now.
-    names = _OWN_VARIABLES if settings.redis.is_given else PASSWORD_VARIABLES
-    return next(filter(environ.get, names), "")
+    if settings.redis.is_given:
+        return next(filter(environ.get, _OWN_VARIABLES), "")
+    flags = (name for name in IMAGE_ARGUMENT_VARIABLES if "requirepass" in environ.get(name, ""))
+    return next(filter(environ.get, (*PASSWORD_VARIABLES, *flags)), "")
 
 
 def check_variables(settings: Settings, environ: Mapping[str, str]) -> None:

@@ -39,7 +39,10 @@ IMAGE_PASSWORD_VARIABLES: Final = (
     *(f"{product}_PASSWORD{suffix}" for product in PRODUCTS for suffix in ("", "_FILE")),
     *("REDIS_PASS", "DFLY_requirepass", "DFLY_PASSWORD"),
 )
-_ARGUMENTS: Final = ("REDIS_ARGS", *(f"{product}_EXTRA_FLAGS" for product in PRODUCTS))
+IMAGE_ARGUMENT_VARIABLES: Final = (
+    "REDIS_ARGS",
+    *(f"{product}_EXTRA_FLAGS" for product in PRODUCTS),
+)
 _USE_JOIN: Final = "for several nodes, give each --bootstrap-expect and --join"
 # Bitnami's variables for setting up a replica, which this image can't honor.
 _REFUSED: Final = tuple(
@@ -95,7 +98,7 @@ def exec_other_program(argv: Sequence[str]) -> None:
 def variable_directives(environ: Mapping[str, str]) -> list[Directive]:
     """The directives in REDIS_ARGS and the like. Raises ConfigError."""
     found = []
-    for name in _ARGUMENTS:
+    for name in IMAGE_ARGUMENT_VARIABLES:
         try:
             words = shlex.split(environ.get(name, ""))
         except ValueError:

@@ -20,7 +20,8 @@ from kvstore.errors import AccessError
 from raft.util.text_file import read_text
 
 DEFAULT_USER: Final = "default"  # for clients that give no user name
-_EXPIRING_LINE: Final = re.compile(r"(.*\S)\s+expires=(.*)")
+_EXPIRING_LINE: Final = re.compile(r"(.*\S)\s+expires(?:=|[: ]+(?=\d))(.*)")
+_COMMENT: Final = re.compile(r"\s*#+(\s.*)?")
 
 
 class PasswordFileError(AccessError):
@@ -77,6 +78,10 @@ def _read_lines(path: Path) -> tuple[str, ...]:
         raise PasswordFileError(f"can't read the password file {path}: {error}") from None
     if not found:
         raise PasswordFileError(f"the password file {path} is empty: write a password into it")
+    if len(found) > 1 and any(map(_COMMENT.fullmatch, found)):
+        raise PasswordFileError(
+            f"the password file {path} has a comment, which would be a password too: remove it"
+        )
     return found
 
 

@@ -12,10 +12,12 @@ import pytest
 
 from kvstore.access import open_clusters
 from kvstore.access.acl_file import read_first_users
+from kvstore.access.open_clusters import find_unused_variable
 from kvstore.manager.ports import find_free_ports
 from kvstore.persistence.snapshots import read_system_value
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
+from kvstore.settings.passwords import PasswordFileError, read_passwords
 from kvstore.state.system_keys import HAS_NODE_PASSWORD
 from tests.support.processes.cluster import eventually
 
@@ -117,3 +119,19 @@ def test_restore_needs_a_password_if_the_old_cluster_had_one(run: Run, tmp_path:
         assert done.returncode == 2
         assert "had a password" in done.stderr
     manage(f"restore monday.kv --data-dir newer {layout} {closed}")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "found"), [("--requirepass x", "REDIS_ARGS"), ("--hz 5", "")]
+)
+def test_password_among_an_images_arguments_counts_as_given(arguments: str, found: str) -> None:
+    assert find_unused_variable(parse_settings([], {}), {"REDIS_ARGS": arguments}) == found
+
+
+def test_comment_or_misspelled_expiry_does_not_become_a_password(tmp_path: Path) -> None:
+    (path := tmp_path / "password").write_text("old expires 2020-01-01\n#new\n")
+    assert read_passwords(path) == ("#new",)
+
+    path.write_text("# production\nsecret\n")
+    with pytest.raises(PasswordFileError, match="has a comment"):
+        read_passwords(path)
