@@ -66,7 +66,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple, Protocol
 
 from kvstore.commands import registry
-from kvstore.errors import BadRequestError, KVError, ProtocolError
+from kvstore.errors import BadRequestError, KVError, OutOfMemoryError, ProtocolError
 from kvstore.protocol.batch_tag import IS_RESP3, PRECEDES_WRITE, BatchTag, tagged
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.fast_path import FastPathGets, FastPathSets
@@ -315,6 +315,9 @@ def _tag_commands(
             is_queued, exec_writes = False, True
         elif role is _Role.DISCARD:
             is_queued, exec_writes = False, True
+        elif isinstance(item, OutOfMemoryError):
+            # The parser has skipped this request. It may be a write that an earlier attempt made.
+            last_write, exec_writes = at, True
     session, batch, attempt, first, _ = header
     flags = IS_RESP3 if client.protocol == 3 else 0
     for at, role in found:

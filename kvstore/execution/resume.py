@@ -27,7 +27,7 @@ from typing import Final
 from kvstore.client_state.batch_session import BatchHeader
 from kvstore.client_state.client import Client
 from kvstore.commands import registry
-from kvstore.errors import BadRequestError, KVError
+from kvstore.errors import BadRequestError, KVError, OutOfMemoryError
 from kvstore.execution import admission
 from kvstore.execution.multi import TransactionExecutor, TransactionHandler
 from kvstore.execution.pipeline import may_block
@@ -149,6 +149,9 @@ class Replay:
         Returns None if the command does not touch the store, so that the caller should execute it
         again. SELECT is an example.
         """
+        if isinstance(item, OutOfMemoryError):
+            # The parser had no room for the request now, but an earlier attempt may have had.
+            return self._find_kept_reply(position)
         if isinstance(item, KVError):
             return None
         spec = admission.check_request(client, item)
@@ -161,8 +164,7 @@ class Replay:
                 batches = client.service.store.sessions.batches
                 return int(batches.is_pop_settled(int(item[2]), int(item[3])))
         if self._replies is not None and position in self._replies:
-            kept = self._replies[position]
-            return EncodedReply(kept[0]) if kept else ReplyLostError(_EXECUTED)
+            return self._find_kept_reply(position)
         if not (isinstance(spec, KVError) or spec.is_for_store):
             return None
         if self._replies is None:
@@ -174,6 +176,15 @@ class Replay:
             # nothing. For XREAD (flag "logged"), replies are never saved, so the result is unknown.
             return ReplyLostError(_UNKNOWN) if "logged" in spec.flags else NULL_ARRAY
         return admission.check_availability(client, spec, item) or BadRequestError(_NOT_EXECUTED)
+
+    def _find_kept_reply(self, position: int) -> EncodedReply | ReplyLostError | None:
+        """Return the outcome of a processed command, or None if the store did not execute it."""
+        if self._replies is None:
+            return ReplyLostError(_UNKNOWN)
+        if position not in self._replies:
+            return None
+        kept = self._replies[position]
+        return EncodedReply(kept[0]) if kept else ReplyLostError(_EXECUTED)
 
     def _exec_reply(
         self, position: int, transactions: TransactionHandler, executor: TransactionExecutor

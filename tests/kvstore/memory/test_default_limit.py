@@ -148,3 +148,19 @@ def test_request_without_room_is_refused_whole_on_every_path(route) -> None:
     assert parts[-1].code == "EXECABORT"
     assert "room for a script's writes" in client.call("EVAL", script, 0)
     assert client.pipeline([("GET", "n"), ("DBSIZE",), ("SET", "k", VALUE)]) == [b"2", 1, "OK"]
+
+
+@simulated
+def test_retry_without_room_gets_the_reply_of_its_first_attempt() -> None:
+    (node,) = found(3000).nodes
+    first, second, request = node.connect(), node.connect(), ("APPEND", "k", b"x" * (5 * MIB))
+    batch = first.call("ONCE", "HELLO")
+    second.call("ONCE", "HELLO")
+    first.send("ONCE", "BATCH", 1, batch, 1)
+    assert first.call(*request) == 5 * MIB
+
+    node.machine.memory_pools = {"smaller": 96 * MIB}
+    await_limits([node], [8])
+
+    replies = second.pipeline([("ONCE", "RESUME", 1, batch, 1, 0, 1), request])
+    assert replies == ["OK", 5 * MIB]

@@ -3201,6 +3201,14 @@ MUTANTS: Final = (
         "tests/kvstore/persistence/test_erasure.py::test_copy_after_a_flush_leaves_the_space_that_writes_need",
     ),
     Mutant(
+        "retry-without-room-is-refused",
+        "a retry gets OOM although its first attempt was executed",
+        "kvstore/execution/resume.py",
+        "if isinstance(item, OutOfMemoryError):",
+        "if False:",
+        "tests/kvstore/memory/test_default_limit.py::test_retry_without_room_gets_the_reply_of_its_first_attempt",
+    ),
+    Mutant(
         "pause-not-loaded",
         "a restart forgets CLIENT PAUSE",
         "kvstore/state/store.py",
