@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Final
 
-from kvstore.persistence.snapshots import read_header
+from kvstore.persistence.snapshots import read_header, read_system_value
 from kvstore.persistence.state_schema import StateDbError
 from kvstore.settings.config import Settings
+from kvstore.state.entry_payload import decode_argvs
 from kvstore.state.memory_budget import data_bytes_max, default_limit_bytes
+from kvstore.state.system_keys import SETTINGS
 from kvstore.system.memory_pools import compute_share_bytes, read_pools
 from kvstore.text.units import format_bytes
 from kvstore.version import MEMBER_MEMORY_LEVEL
@@ -37,7 +40,7 @@ def explain_exceeded_default(settings: Settings, member_id: str) -> str:
     pools = read_pools()
     limit_bytes = default_limit_bytes(compute_share_bytes(pools, [pools] * neighbors_count))
     data_bytes = file_bytes + _KEY_BYTES * header.keys
-    if not limit_bytes or data_bytes <= data_bytes_max(limit_bytes):
+    if not limit_bytes or data_bytes <= data_bytes_max(limit_bytes) or _has_saved_limit(path):
         return ""
     return (
         f"the data takes about {format_bytes(data_bytes)}, but --max-memory is "
@@ -45,3 +48,12 @@ def explain_exceeded_default(settings: Settings, member_id: str) -> str:
         f"{format_bytes(data_bytes_max(limit_bytes))} are for data. This node would refuse writes. "
         "Delete keys, give it more memory, or set --max-memory; 0 means no limit"
     )
+
+
+def _has_saved_limit(path: Path) -> bool:
+    """Whether CONFIG SET has set ``maxmemory``, which then replaces the default."""
+    try:
+        text = read_system_value(path, SETTINGS)
+    except StateDbError:  # a save is just changing the file
+        return False
+    return text is not None and any(name == b"maxmemory" for name, _ in decode_argvs(text)[1])

@@ -120,13 +120,19 @@ def read_origin(path: Path) -> int:
 
 
 def read_system_value(path: Path, name: bytes) -> bytes | None:
-    """Return the value of a system key in a backup, or None if it is not set. Raises StateDbError."""
+    """Return a system key's value in a state file, or None if it is not set. Raises StateDbError."""
     if read_header(path).cluster_level.level < USERS_LEVEL:
         return None
     with open_read_only(path) as connection:
-        query = "SELECT value FROM key WHERE database = ? AND key = ?"
-        row = connection.execute(query, (SYSTEM_TABLE, name)).fetchone()
-        return row[0] if row and isinstance(row[0], bytes) else None
+        for table in ("change", "key") if state_schema.has_change_table(connection) else ("key",):
+            query = f"SELECT version, value FROM {table} WHERE database = ? AND key = ?"
+            if rows := connection.execute(
+                f"{query} ORDER BY rowid", (SYSTEM_TABLE, name)
+            ).fetchall():
+                version, value = rows[-1]
+                is_set = version != state_schema.TOMBSTONE and isinstance(value, bytes)
+                return value if is_set else None
+        return None
 
 
 def read_backup_header(path: Path) -> StateHeader | None:
