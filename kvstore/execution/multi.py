@@ -32,7 +32,7 @@ from kvstore.execution.retrying_runner import RequestRunner
 from kvstore.persistence.state_machine import LOADING_TEXT
 from kvstore.protocol.arguments import NoDatabaseError
 from kvstore.protocol.command_spec import CommandSpec
-from kvstore.protocol.limits import SMALL_REQUEST_BYTES
+from kvstore.protocol.limits import SMALL_REQUEST_BYTES, compute_room_bytes
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import (
     NULL_ARRAY,
@@ -139,6 +139,7 @@ class TransactionHandler:
                 refusal = without_traceback(error)
             if queue.size_bytes > SMALL_REQUEST_BYTES and not queue.is_aborted:
                 room_bytes = self._service.memory.find_request_room_bytes()
+                room_bytes = compute_room_bytes(room_bytes, queue.arguments_count)
                 if queue.size_bytes > room_bytes:
                     refusal = request_memory_error("a transaction", room_bytes)
         if refusal is not None:

@@ -24,3 +24,11 @@ SESSION_BATCH_FULL_BYTES: Final = 1024 * 1024
 SESSION_BATCH_BYTES_MAX: Final = 2 * SESSION_BATCH_FULL_BYTES
 # A request up to this size is never refused because a node lacks the memory to receive it.
 SMALL_REQUEST_BYTES: Final = 4 * 1024 * 1024
+# In the check for that memory, each argument counts this much more than its length, because it
+# becomes an object of its own.
+_ARGUMENT_OVERHEAD_BYTES: Final = 32
+
+
+def compute_room_bytes(room_bytes: int, arguments_count: int) -> int:
+    """Return how large a request with this many arguments may be, if the node has this room."""
+    return max(room_bytes - _ARGUMENT_OVERHEAD_BYTES * arguments_count, SMALL_REQUEST_BYTES)

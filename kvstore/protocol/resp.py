@@ -41,7 +41,7 @@ from kvstore.errors import (
 from kvstore.protocol.arguments import parse_canonical_int
 from kvstore.protocol.fast_path import BULK_HEADER, parse_fast_path
 from kvstore.protocol.inline import LINE_BYTES_MAX, UNBALANCED_QUOTES, inline_arguments
-from kvstore.protocol.limits import BULK_BYTES_MAX, SMALL_REQUEST_BYTES
+from kvstore.protocol.limits import BULK_BYTES_MAX, SMALL_REQUEST_BYTES, compute_room_bytes
 from kvstore.protocol.parser import ParsedRequest, Parser
 from kvstore.protocol.replies import (
     ARRAY_TYPES,
@@ -219,7 +219,8 @@ class RequestScanner:
             text = f"the request is larger than {self._request_bytes_max} bytes: {self._advice}"
             raise TooLargeError(text)
         if self._request_bytes > self._room_bytes and self._refusal is None:
-            self._room_bytes = self.find_room_bytes()
+            argc = len(self._argv) + self._missing
+            self._room_bytes = compute_room_bytes(self.find_room_bytes(), argc)
             if self._request_bytes > self._room_bytes:
                 self._argv, self._refusal = [], request_memory_error("a request", self._room_bytes)
         return length

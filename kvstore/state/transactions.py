@@ -134,7 +134,7 @@ class CommandQueue:
         self.is_aborted = False  # set if a command could not be queued
         self._database = database  # the database in which the next queued command will run
         self._check = check
-        self.size_bytes = 0
+        self.size_bytes = self.arguments_count = 0
         self.code_changes = CodeChanges()
 
     def abort(self) -> None:
@@ -147,6 +147,7 @@ class CommandQueue:
         if self.is_aborted:
             return
         self.size_bytes += queued_command_size_bound(argv)
+        self.arguments_count += len(argv)
         if self.size_bytes > COMMANDS_BYTES_MAX:
             raise TooLargeError(
                 f"a transaction may have {COMMANDS_BYTES_MAX} bytes at most: do it in several"

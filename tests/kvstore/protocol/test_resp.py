@@ -278,10 +278,29 @@ def test_replayed_reply_is_counted_at_the_same_size_as_the_original() -> None:
 def test_request_without_room_is_skipped_however_it_is_cut(piece_bytes):
     requests = [[b"PING"], [b"SET", b"k", b"x\r\n" * 40, b"NX"], [b"GET", b"k"]]
     data, items = b"".join(map(resp.encode_request, requests)), []
-    with mock.patch.object(resp, "SMALL_REQUEST_BYTES", 50):
+    with (
+        mock.patch.object(resp, "SMALL_REQUEST_BYTES", 50),
+        mock.patch("kvstore.protocol.limits.SMALL_REQUEST_BYTES", 50),
+    ):
         parser = RequestParser(1 << 20, find_room_bytes=lambda: 60)
         for at in range(0, len(data), piece_bytes):
             parser.feed(data[at : at + piece_bytes])
             items += parser.take()
 
     assert [items[0], items[1].resp_code, *items[2:]] == [[b"PING"], "OOM", [b"GET", b"k"]]
+
+
+@pytest.mark.parametrize(("values", "fits"), [([b"x" * 800], True), ([b"xx"] * 100, False)])
+def test_many_small_arguments_need_more_room_than_one_of_their_size(values, fits):
+    with (
+        mock.patch.object(resp, "SMALL_REQUEST_BYTES", 50),
+        mock.patch("kvstore.protocol.limits.SMALL_REQUEST_BYTES", 50),
+    ):
+        parser = RequestParser(1 << 20, find_room_bytes=lambda: 1000)
+        data = resp.encode_request([b"RPUSH", b"k", *values])
+        parser.feed(data[:-1])
+        assert parser.take() == []
+        parser.feed(data[-1:])
+        (item,) = parser.take()
+
+    assert isinstance(item, list) == fits
