@@ -165,7 +165,7 @@ def request_memory_error(what: str, room_bytes: int) -> OutOfMemoryError:
     """Return the error for a request that a node has no room to hold. ``what`` names its kind."""
     return OutOfMemoryError(
         f"command not allowed when used memory > 'maxmemory': there is room for {what} of "
-        f"{room_bytes} bytes at most. Split it, delete keys, or give the nodes more memory."
+        f"{room_bytes} bytes at most. Split it, delete keys, or add memory and raise --max-memory."
     )
 
 

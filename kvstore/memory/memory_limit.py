@@ -124,7 +124,10 @@ class MemoryLimit:
     def find_request_room_bytes(self) -> int:
         """Return the size of the largest request, transaction or script's writes that fits now."""
         return memory_budget.request_room_bytes(
-            self.bytes_max, self.host_bytes, self._counted_bytes
+            self.bytes_max,
+            self.host_bytes,
+            self._counted_bytes,
+            is_cache=self.evictor.policy != "noeviction",
         )
 
     @property

@@ -177,16 +177,19 @@ def default_limit_bytes(host_bytes: int) -> int:
     return max(limit_bytes - PROCESS_BYTES - WINDOW_BYTES_MAX, _DEFAULT_BYTES_MIN)
 
 
-def request_room_bytes(memory_bytes_max: int, host_bytes: int, data_bytes: int) -> int:
+def request_room_bytes(
+    memory_bytes_max: int, host_bytes: int, data_bytes: int, *, is_cache: bool
+) -> int:
     """Return the size of the largest request, transaction or script's writes that fits now.
 
     All its copies must fit beside the data and the buffers: into ``host_bytes`` if that is known,
-    and into a bound that follows from ``--max-memory`` if that covers the process.
+    and into a bound that follows from ``--max-memory`` if that covers the process. A cache is always
+    full, so only its host counts.
     """
     if not memory_bytes_max:
         return sys.maxsize
     bound_bytes = host_bytes or sys.maxsize
-    if covers_process(memory_bytes_max):
+    if covers_process(memory_bytes_max) and not is_cache:
         copies_bytes = _REQUEST_COPIES * _LARGE_REQUEST_BYTES
         extra_bytes = max(copies_bytes, command_margin_bytes(memory_bytes_max))
         bound_bytes = min(bound_bytes, peak_bytes(memory_bytes_max) + extra_bytes)

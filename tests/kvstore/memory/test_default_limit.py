@@ -6,7 +6,12 @@ import time
 
 import pytest
 
-from kvstore.state.memory_budget import default_limit_bytes, peak_bytes
+from kvstore.state.memory_budget import (
+    data_bytes_max,
+    default_limit_bytes,
+    peak_bytes,
+    request_room_bytes,
+)
 from tests.simulated.whole_system.cluster import PROXY_ADDRESS, Cluster, Node, eventually
 from tests.simulated.whole_system.connections import Connection
 from tests.simulated.whole_system.kernel.processes import own_program
@@ -50,6 +55,13 @@ def fill(node: Node, count: int) -> list:
 @pytest.mark.parametrize("host_mib", [96, 128, 200, 236, 240, 300, 1024, 65536])
 def test_default_limit_leaves_room_for_load(host_mib) -> None:
     assert 0 < peak_bytes(default_limit_bytes(host_mib * MIB)) <= host_mib * MIB * 5 // 6
+
+
+def test_full_cache_takes_the_largest_request_if_its_host_has_the_room() -> None:
+    full = data_bytes_max(200 * MIB)
+
+    assert request_room_bytes(200 * MIB, 8000 * MIB, full, is_cache=True) > 64 * MIB
+    assert request_room_bytes(200 * MIB, 300 * MIB, full, is_cache=True) < 8 * MIB
 
 
 @simulated
