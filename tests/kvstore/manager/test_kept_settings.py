@@ -349,10 +349,12 @@ def test_manager_warns_if_only_the_clients_are_configured_with_a_password(
     (password := tmp_path / "password").write_text("a-long-password")
     (file := tmp_path / "node.toml").write_text(f'password-file = "{password}"')
     given = {"flag": [f"--password-file={password}"], "file": [f"--config={file}"]}.get(way)
-    monkeypatch.setenv("KV_PASSWORD_FILE", str(password))
-
     cluster = ClusterManager(1, find_free_ports(1)[0], tmp_path / "data", given)
     try:
+        if not given:  # Only a cluster that exists gets a warning. A new one is refused.
+            cluster.start([].append)
+            cluster.stop()
+        monkeypatch.setenv("KV_PASSWORD_FILE", str(password))
         cluster.start((lines := []).append)
     finally:
         cluster.stop()

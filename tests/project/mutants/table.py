@@ -3028,7 +3028,7 @@ MUTANTS: Final = (
         "password-variable-ignored",
         "a new cluster is open although a variable has a password",
         "kvstore/access/open_clusters.py",
-        '    return next(filter(environ.get, names), "")',
+        '    return next(filter(environ.get, (*PASSWORD_VARIABLES, *flags)), "")',
         '    return ""',
         "tests/kvstore/access/test_open_clusters.py::test_new_cluster_that_would_ignore_a_password_is_refused",
     ),
