@@ -163,7 +163,7 @@ def _script_batch(loops: int, *, is_first: bool = False) -> list[Argv]:
     if PROGRAM.level >= 9:
         head += [b"0", b"0"] if PROGRAM.level >= 10 else [b""]  # no memory limit
     if PROGRAM.level >= 12:
-        head.append(b"%d" % NOW_MS)
+        head += [b"%d" % NOW_MS, b"%d" % sys.maxsize]
     request = [b"2", b"1", b"~* &* +@all", b"1", b"0"]
     command = [b"EVALSHA", sha, b"3", b"job:1", b"delayed", b"events", b"%d" % loops]
     return [head, *scripts, request, command]

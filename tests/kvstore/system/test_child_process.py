@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -69,8 +71,9 @@ def test_children_of_a_subprocess_are_killed_when_it_exits(tmp_path: Path) -> No
 def test_subprocess_tree_is_killed_when_the_node_dies(tmp_path: Path) -> None:
     pid_file = tmp_path / "pid"
     program = ["sh", "-c", f"{LEAVES_A_CHILD} wait", str(pid_file)]
-    argv = [sys.executable, "-I", child_process.__file__, "600", *program]
-    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL):
+    argv = [sys.executable, "-I", child_process.__file__, "600"]
+    environ = {**os.environ, child_process._COMMAND_VARIABLE: shlex.join(program)}
+    with subprocess.Popen(argv, env=environ, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL):
         eventually(lambda: pid_file.exists() and pid_file.read_text(), "the child runs")
 
     await_exit(pid_file)
