@@ -589,6 +589,12 @@ def library_cures_summary(figures: Figures) -> str:
     return f"{table}\n\n{textwrap.fill(text, PAGE_COLUMNS)}".rstrip()
 
 
+def describe_library_defaults(figures: Figures) -> str:
+    """Format the manual's table of the libraries, with its method and version."""
+    method = f"{figures['note']} They are of version {figures['machine']['version']}."
+    return f"{library_cures_summary(figures)}\n\n{textwrap.fill(method, PAGE_COLUMNS)}"
+
+
 def library_faults_table(figures: Figures) -> str:
     """Format what each fault costs all libraries together."""
     return markdown_table(FAULTS_HEADS, faults_rows(figures["runs"]), len(FAULTS_HEADS))
@@ -1027,7 +1033,6 @@ PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "command_costs": ("command_costs", typical_costs_table),
     "zones": ("zones", zones_table),
     "slow_disk": ("slow_disk", slow_disk_page_table),
-    "library_defaults": ("library_defaults", library_cures_summary),
     "proxy": ("proxy", proxy_ratios_table),
     # The README has the table of this run, so the manual shows only its method.
     "failures_method": ("redis_clients", lambda _: ""),
@@ -1064,6 +1069,7 @@ def render_tables() -> dict[str, str]:
         "operations": operation_waits_table(load_results("operations")),
         "full_cache": f"{markdown_table(*cache_summary(cache))}\n\n{cache['note']}",
         "size": size_summary(load_results("connections"), load_results("large_data")),
+        "library_defaults": describe_library_defaults(load_results("library_defaults")),
         "machine": describe_machine(compare),
     }
     for marker, (name, table) in PAGE_TABLES.items():
