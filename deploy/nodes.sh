@@ -14,8 +14,8 @@ Usage: nodes.sh COMMAND ARGUMENTS
       Copy kv-store.toml and nodes/* to the nodes, and check the settings on
       all of them. Then restart one node at a time.
   upgrade COMMIT HOST...
-      Check the settings on all nodes with the new code. Then replace the code
-      and restart one node at a time. An older COMMIT rolls an upgrade back.
+      Check the settings on all nodes with the new code. Then stop one node at a
+      time, replace its code, and start it. An older COMMIT rolls an upgrade back.
   restore FILE HOST...
       Stop the nodes, move their data to /var/lib/kv-store.before-*, and start
       them as a new cluster with the data of this backup. Name all full nodes.
@@ -177,9 +177,13 @@ wait_for() {  # HOST
     return 1
 }
 
-restart() {  # HOST
-    echo "Restarting $1. A primary first hands over."
-    run_on "$1" "systemctl restart kv-store" && wait_for "$1" ||
+stop_node() {  # HOST
+    echo "Stopping $1. A primary first hands over."
+    run_on "$1" "systemctl stop kv-store" || fail "could not stop the node on $1."
+}
+
+start_node() {  # HOST
+    run_on "$1" "systemctl start kv-store" && wait_for "$1" ||
         fail "the cluster is not healthy after the restart of $1. Read 'journalctl -u kv-store' there." \
             "When you try again, name $1 first, so that no second node stops."
     need_dependencies "$1"
@@ -234,7 +238,8 @@ configure() {  # HOST...
     done
     for host; do
         run_on "$host" "mv /etc/kv-store.new.toml /etc/kv-store.toml" || fail "could not replace the settings on $host."
-        restart "$host"
+        stop_node "$host"
+        start_node "$host"
     done
 }
 
@@ -252,10 +257,12 @@ upgrade() {  # COMMIT HOST...
                 "The packages of its requirements.txt are already installed there."
     done
     for host; do
+        # A running node starts its script worker and its backups from its files, so it stops before they change.
+        stop_node "$host"
         switch_code "$host" ||
-            fail "could not install $commit on $host, so its node was not restarted." \
-                "Its code may be half replaced: repeat this command, with this commit or the old one."
-        restart "$host"
+            fail "could not install $commit on $host, so its node is stopped, and its code may be half replaced." \
+                "Repeat this command, with this commit or the old one, and name $host first."
+        start_node "$host"
         echo "$host runs $commit."
     done
 }

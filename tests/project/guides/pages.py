@@ -113,7 +113,7 @@ def comparable(commands: str, output: str) -> list[str]:
         output = re.sub(r"^.*(good backup|can be restored).*\n", "", output, flags=re.MULTILINE)
     if "nodes.sh" in commands:
         # Drop the script's progress lines, which ``test_nodes_script.py`` checks.
-        progress = "Copying|Fetching|Installing|Restarting|Still waiting:|Verifying|Waiting until"
+        progress = "Copying|Fetching|Installing|Still waiting:|Stopping|Verifying|Waiting until"
         output = re.sub(rf"^(?:{progress}) .*\n", "", output, flags=re.MULTILINE)
     output = " ".join(output.split())
     for pattern, name in _VARYING.items():

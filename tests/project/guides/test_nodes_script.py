@@ -74,15 +74,15 @@ def test_deploy_script_rejects_invalid_arguments_with_a_usage_message(admin: Pat
             "configure one two",
             "--check-config",
             "one refuses the new settings",
-            "systemctl restart",
+            "systemctl stop",
         ),
         ("configure one two", "--wait --timeout", "name one first", "two set -e; systemctl"),
-        ("configure one two", "two set -e; \n", "two refuses", "systemctl restart"),
+        ("configure one two", "two set -e; \n", "two refuses", "systemctl stop"),
         ("upgrade HEAD one two", "--check-config", "refuses the settings", "rm -rf kvstore"),
-        ("upgrade HEAD one two", "root@two", "no node was restarted", "systemctl restart"),
+        ("upgrade HEAD one two", "root@two", "no node was restarted", "systemctl stop"),
         ("upgrade typo one", "cat-file", "no commit typo", "ssh"),
         ("upgrade HEAD one", " archive ", "could not install", "rm -rf"),
-        ("upgrade HEAD one two", "pip install", "could not install", "systemctl restart"),
+        ("upgrade HEAD one two", "pip install", "could not install", "systemctl stop"),
         ("upgrade HEAD one two", "--wait --timeout", "name one first", "two set -e; systemctl"),
         ("restore a.kv one two", "verify", "not an intact backup", "ssh"),
         ("restore a.kv one two", "root@two", "No node was stopped", "systemctl"),
@@ -120,7 +120,7 @@ def test_deploy_script_refuses_a_restart_that_would_break_the_quorum(admin: Path
     (admin / "tolerated").write_text("0")
 
     assert "nothing was changed" in run(admin, f"{command} one").stderr
-    assert "restart" not in (admin / "calls").read_text()
+    assert "systemctl stop" not in (admin / "calls").read_text()
     assert run(admin, f"{command} one", failing="is-active").returncode == 0
 
 
@@ -139,7 +139,7 @@ def test_nodes_sh_restarts_no_further_node_while_one_lacks_a_dependency(
 
     done = run(admin, f"{command} one two")
 
-    assert (admin / "calls").read_text().count("systemctl restart") == restarts
+    assert (admin / "calls").read_text().count("systemctl stop") == restarts
     assert ("a node lacks Lua or a package" in done.stderr) == (restarts == 1) == done.returncode
 
 
@@ -201,3 +201,11 @@ def test_nodes_sh_compiles_new_code_before_installing_it(admin: Path, command: s
 
     calls = (admin / "calls").read_text()
     assert calls.index("compileall -q next/kvstore next/raft") < calls.index("cp -a next/.")
+
+
+def test_nodes_sh_replaces_the_code_only_while_its_node_is_stopped(admin: Path):
+    assert run(admin, "upgrade HEAD one").returncode == 0
+
+    calls = (admin / "calls").read_text()
+    assert calls.index("systemctl stop") < calls.index("rm -rf kvstore")
+    assert calls.index("cp -a next/.") < calls.index("systemctl start")

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from tests.project.lab.site import say, wait_until
 
-ARGUMENTS = "-r -1 -i 0.5 INCR counter"
+REPEAT = "-r -1 -i 0.5"
+INCR = "INCR counter"
+INCR_BY_SCRIPT = 'EVAL "return redis.call([[INCR]], KEYS[1])" 1 counter'
 
 
 def check_replies(lines, count):
@@ -53,12 +55,12 @@ class Counter:
         return count
 
 
-def count_on(machines, name, client="redis-cli"):
+def count_on(machines, name, client="redis-cli", request=INCR):
     """Start a client on a machine, under systemd. It connects again if its connection ends."""
     first = int(machines.check(name, f"{client} GET counter") or 0)
     start = f"""rm -f ~/counter.log
         systemd-run -q --collect -u counter -p StandardOutput=append:/root/counter.log \\
-            ${{REDISCLI_AUTH:+-E REDISCLI_AUTH}} sh -c 'while true; do {client} {ARGUMENTS}; sleep 1; done'"""
+            ${{REDISCLI_AUTH:+-E REDISCLI_AUTH}} sh -c 'while true; do {client} {REPEAT} {request}; sleep 1; done'"""
     machines.check(name, start)
     return Counter(
         lambda: machines.check(name, "cat ~/counter.log") + "\n",

@@ -26,7 +26,7 @@ WORKERS = {"worker1": 51, "worker2": 52, "worker3": 53}
 NUMBERS = {name: int(address.split(".")[-1]) for name, address in ADDRESSES.items()}
 NUMBERS |= {"docker": 40, **WORKERS}
 VOLUMES_PER_WORKER = 100
-OLD_IMAGES = ("0.8.0", "0.9.0", LAST_RELEASE)
+OLD_IMAGES = ("0.9.0", LAST_RELEASE)
 # Dockerfile fragments for stand-ins of public images, which the lab can't download.
 SUBSTITUTES = {
     "library/python:3.13-slim": "",

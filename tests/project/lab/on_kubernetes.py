@@ -8,6 +8,7 @@ import shutil
 
 import trustme
 
+from tests.project.lab.counter import INCR_BY_SCRIPT
 from tests.project.lab.manual import KUBERNETES, blocks, operation
 from tests.project.lab.releases import TIMEOUT, Release
 from tests.project.lab.site import archive, run, wait_until
@@ -257,7 +258,10 @@ def test_last_release_is_upgraded_and_rolled_back(new_release):
     release = new_release
     release.shell(f"helm install kv {unpack_chart(release, LAST_RELEASE)} --set image={OLD_IMAGE}")
     release.await_rollout()
-    counter, secret = release.start_counter(), release.store.secret("kv-store")
+    counter, secret = (
+        release.start_counter(request=INCR_BY_SCRIPT),
+        release.store.secret("kv-store"),
+    )
     hold, let_go = blocks(KUBERNETES, "Try a release first")[0].splitlines()
     upgrade = operation("upgrade, or change", **{"kv-store:NEW": "kv-store"})
 
@@ -310,13 +314,13 @@ def test_helm_release_of_0_9_0_is_upgraded_in_place_and_gets_tls(new_release):
     counter.finish()
 
 
-def test_manifest_upgrades_that_of_0_8_0(new_release):
+def test_manifest_upgrades_that_of_the_last_release(new_release):
     release, (create,) = new_release, blocks(KUBERNETES, "Without Helm")
-    old = run(["git", "show", f"{RELEASED['0.8.0'].commit}:deploy/kubernetes.yaml"]).decode()
-    old = old.replace("image: kv-store", "image: kv-store:0.8.0")
+    old = run(["git", "show", f"{RELEASED[LAST_RELEASE].commit}:deploy/kubernetes.yaml"]).decode()
+    old = old.replace("image: kv-store", f"image: {OLD_IMAGE}")
     release.shell(create.replace("deploy/kubernetes.yaml", "-"), old)
     release.await_rollout()
-    counter = release.start_counter(first=0)  # That image has no redis-cli to read the count.
+    counter = release.start_counter()
 
     release.shell(create.splitlines()[-1])
     release.assert_voters()

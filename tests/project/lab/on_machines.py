@@ -12,7 +12,7 @@ import pytest
 from tests.project.guides.machines import ADDRESSES
 from tests.project.guides.pages import CLUSTERING, PRODUCTION, steps
 from tests.project.guides.reader import NODES, OS_UPGRADE, RESTORE, Reader
-from tests.project.lab.counter import count_on
+from tests.project.lab.counter import INCR, INCR_BY_SCRIPT, count_on
 from tests.project.lab.machines import LAST_COMMIT, Machines
 from tests.project.lab.manual import blocks
 from tests.project.lab.site import archive, wait_until, working_tree
@@ -62,9 +62,9 @@ class Operator(Reader):
 
         wait_until(is_healthy, "the cluster is healthy")
 
-    def start_counter(self):
+    def start_counter(self, request=INCR):
         self.on("app", LOGIN)
-        return count_on(self.machines, "app")
+        return count_on(self.machines, "app", request=request)
 
 
 @contextmanager
@@ -258,7 +258,7 @@ def test_last_release_is_upgraded_and_rolled_back_under_the_new_unit(shared, mac
     operator.follow(*SET_UP[:5])
     operator.follow(SET_UP[5], end=1)
     operator.on("admin", "~/kv-store/deploy/nodes.sh configure 10.0.0.1 10.0.0.2 10.0.0.3")
-    counter, (old, *_) = operator.start_counter(), operator.versions()
+    counter, (old, *_) = operator.start_counter(INCR_BY_SCRIPT), operator.versions()
 
     operator.on("admin", f"cd ~/kv-store; git checkout -q main; {most}")
     new = operator.versions()[0]
@@ -280,7 +280,7 @@ def test_last_release_is_upgraded_and_rolled_back_under_the_new_unit(shared, mac
     wait_until(
         lambda: "last good backup" in operator.on("admin", "kv-cluster status"), "it uploads"
     )
-    counter = operator.start_counter()
+    counter = operator.start_counter(INCR_BY_SCRIPT)
     operator.on("admin", f"cd ~/kv-store; {most}{last}")
 
     assert operator.versions() == [new] * 3

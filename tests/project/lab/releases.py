@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.project.lab.counter import ARGUMENTS, Counter
+from tests.project.lab.counter import INCR, REPEAT, Counter
 from tests.project.lab.site import PATIENCE_S, say
 from tests.support.program import ROOT
 
@@ -167,7 +167,7 @@ class Release:
         finally:
             self.shell(f"kubectl uncordon {machine}")
 
-    def start_counter(self, machine=None, authority=None, first=None):
+    def start_counter(self, machine=None, authority=None, request=INCR):
         """Start deploy/sidecar.yaml in the other namespace, with a faster count."""
         files = {"password": self.password, "ca.crt": authority or ""}
         self.shop.apply("Secret", "kv-store", stringData=files)
@@ -175,13 +175,12 @@ class Release:
         text = re.sub(r"kv-(\d)\.kv\.default\.svc", lambda found: self.host(found[1]), text)
         spec = yaml.safe_load(text)["spec"]
         (proxy,), (application,) = spec["initContainers"], spec["containers"]
-        application["command"] = ["tini", "--", "redis-cli", *ARGUMENTS.split()]
+        application["command"] = ["tini", "--", "redis-cli", *shlex.split(f"{REPEAT} {request}")]
         if authority:
             proxy["env"].append({"name": "KV_TLS_CA", "value": "/etc/login/ca.crt"})
             proxy["volumeMounts"] = [{"name": "login", "mountPath": "/etc/login"}]
             spec["volumes"] = [{"name": "login", "secret": {"secretName": "kv-store"}}]
-        if first is None:
-            first = int(self.ask(f"{self.name}-0", "GET counter") or 0)
+        first = int(self.ask(f"{self.name}-0", "GET counter") or 0)
         self.shop.apply(
             "Pod", "example", spec=spec | {"nodeName": machine, "restartPolicy": "Never"}
         )
