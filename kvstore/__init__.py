@@ -5,31 +5,12 @@ from kvstore import KVStoreClient
 
 from __future__ import annotations
 
-import sys
-
 from kvstore.startup import check_python, explain_import_error
 
 check_python()
 
-
-class _OldModuleFinder:
-    """Lets moved modules be imported by their old names, after a normal import has failed."""
-
-    def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
-        if not name.startswith("kvstore."):
-            return None
-        from kvstore.aliases import MOVED_MODULES, RENAMED
-        from raft.util.aliases import OldModules
-
-        return OldModules(MOVED_MODULES, RENAMED).find_spec(name)
-
-
-sys.meta_path.append(_OldModuleFinder())
-
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from importlib.machinery import ModuleSpec
-
     from kvstore.client import KVStoreClient
 
 __all__ = ["KVStoreClient"]

@@ -16,9 +16,7 @@ from __future__ import annotations
 import copyreg
 from typing import ClassVar, Final, Self
 
-from kvstore.aliases import REDIRECT_MEMBERS
 from raft.core import errors as raft_errors
-from raft.util.aliases import alias_members
 
 NO_DATA_AT_WITNESS: Final = "this node is a witness, which has no data"
 # The text of a witness' WrongPasswordError. A witness stores no ACL users, so it may refuse even a
@@ -305,6 +303,3 @@ def from_raft(error: raft_errors.RaftError) -> KVError:
         case raft_errors.TooLargeError():
             return TooLargeError(str(error))
     return OutcomeUnknownError(str(error))
-
-
-alias_members(NotPrimaryError, REDIRECT_MEMBERS)

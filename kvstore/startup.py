@@ -23,7 +23,7 @@ PACKAGES_OF_TOOLS = ("psutil", "rich")
 # other people, so no error message may advise installing them by name.
 OWN_NAMES = (
     *("raft", "kvstore", "kv_store_server", "cluster_manager", "example_client"),
-    *("kv_client", "kv_errors", "tests", "benchmarks"),
+    *("tests", "benchmarks"),
 )
 _ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 

@@ -9,8 +9,6 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from raft.util.aliases import MOVED_MODULES, OLD_MODULES
-
 if TYPE_CHECKING:
     from raft.apply.file_state import State
     from raft.core.config import NodeConfig
@@ -75,8 +73,6 @@ _MODULES = (
     *("node", "replica"),
 )
 
-OLD_MODULES.install()
-
 
 def __getattr__(name: str) -> object:
     """Import a public name when it is first used.
@@ -88,8 +84,6 @@ def __getattr__(name: str) -> object:
             found = import_module(f"raft.{module}")
             if getattr(found, name, None) is not None:
                 return getattr(found, name)
-    if f"raft.{name}" in MOVED_MODULES:
-        return import_module(f"raft.{name}")
     raise AttributeError(f"module 'raft' has no attribute {name!r}")
 
 

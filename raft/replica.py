@@ -44,7 +44,6 @@ from raft.transport.listener import PeerListener
 from raft.transport.peer_auth import PeerAuth
 from raft.transport.sockets import TCP, Transport
 from raft.transport.tls import Certificates, TlsFiles
-from raft.util.aliases import REPLICA_KEYWORDS, old_keywords
 from raft.util.clock import REAL_CLOCK, Clock
 
 log = logging.getLogger(__name__)
@@ -376,7 +375,6 @@ class Replica:
             raise result.error
         return result
 
-    @old_keywords(REPLICA_KEYWORDS)
     def read(self, query: Callable[[], T]) -> T:
         """Linearizable read: call ``query``, which sees every command applied anywhere before.
 

@@ -25,7 +25,6 @@ from kvstore.manager.node_client import use_login
 from tests.ci_list import is_left_to_the_release
 from tests.raft.support.fixtures import restless_threads as restless_threads
 from tests.support.in_process.fake_cluster import Pauses
-from tests.support.old_commands import translate_argument
 from tests.support.processes.node_forks import fork_server_pids
 from tests.support.sampling import SEED_VARIABLE, run_seed
 from tests.support.times import TimeRecorder
@@ -130,12 +129,6 @@ def pytest_configure(config: pytest.Config) -> None:
     # If a test starts a nested pytest, its time is recorded as part of that test.
     if (times := os.environ.get("KV_TEST_TIMES")) and "PYTEST_CURRENT_TEST" not in os.environ:
         config.pluginmanager.register(TimeRecorder(Path(times).absolute()))
-
-
-def pytest_sessionstart(session: pytest.Session) -> None:
-    """Accept the paths that the manuals of earlier releases show."""
-    config = session.config
-    config.args[:] = [translate_argument(arg, config.invocation_params.dir) for arg in config.args]
 
 
 def pytest_report_header() -> str:

@@ -24,10 +24,8 @@ from contextlib import contextmanager, suppress
 from queue import Empty, SimpleQueue
 from typing import Final
 
-from kvstore.aliases import LOCK_MEMBERS
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply
-from raft.util.aliases import alias_members
 from raft.util.clock import steady_ms
 
 # With three renewals per TTL, the lock survives one failed renewal.
@@ -159,6 +157,3 @@ def _acquire(execute: Execute, name: str, ttl_ms: int, wait_s: float) -> Lock:
         if steady_ms() >= give_up_ms:
             raise LockTimeoutError(f"others held the lock {name!r} for {wait_s:g} s")
     return lock
-
-
-alias_members(Lock, LOCK_MEMBERS)

@@ -17,7 +17,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from kvstore.aliases import SERVER_KEYWORDS, SERVER_MEMBERS
 from kvstore.client_state.client import Client
 from kvstore.commands import text_protocol
 from kvstore.connections import reserved_connections
@@ -44,7 +43,6 @@ from kvstore.system.keepalive import has_timed_out, seconds_since_close
 from kvstore.system.listen_queues import ListenQueues
 from raft.transport.sockets import AddressError, listen
 from raft.transport.tls import HELLO_BYTE, TlsSocket
-from raft.util.aliases import alias_members, old_keywords
 from raft.util.clock import REAL_CLOCK, Clock
 from raft.util.fatal import FatalErrorGuard
 
@@ -348,7 +346,6 @@ class TCPServer(LimitedTCPServer):
         self._reserved[request].refuse()
         return self._evict(request)
 
-    @old_keywords(SERVER_KEYWORDS)
     def refuse(self, request: socket.socket, reason: str) -> None:
         """Refuse with a RESP error, as the client's protocol is not known yet."""
         self.service.statistics.record_refusal()
@@ -488,6 +485,3 @@ class TCPServer(LimitedTCPServer):
         except OSError as error:
             handshakes.log_failure(slot, client, error)
         return None
-
-
-alias_members(TCPServer, SERVER_MEMBERS)

@@ -20,7 +20,6 @@ from kvstore.failover.detector import Detector
 from kvstore.failover.errors import LinkError
 from kvstore.failover.handshakes import Handshakes
 from kvstore.protocol.limits import SESSION_BATCH_REQUESTS_MAX
-from kvstore.settings.endpoints import DEFAULT_PORT as DEFAULT_PORT
 from kvstore.settings.endpoints import read_endpoints
 
 IDLE_SESSIONS_MAX: Final = 1000
@@ -267,8 +266,3 @@ def split_url(url: str) -> tuple[str, list[str]]:
         )
     before, after = surroundings.pop()
     return before + hosts[0] + after, hosts[1:]
-
-
-# Aliases under which earlier releases published these classes.
-Node = KnownNode
-Cluster = KnownCluster

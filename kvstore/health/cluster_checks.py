@@ -15,7 +15,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from kvstore.aliases import STATUS_MEMBERS
 from kvstore.health.codes import NOBODY_HEARS_CURE, OLD_MEMBER_CURE, Code, Severity
 from kvstore.health.dependencies import dependency_problems
 from kvstore.health.long_steps import Step, StepProgress, progress_text
@@ -32,7 +31,6 @@ from kvstore.health.problems import (
 from kvstore.health.reports import MemberReport, NodeReport, observed_problems
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from kvstore.text import manual_links
-from raft.util.aliases import alias_members
 
 _NO_MAJORITY: Final = "no majority of the voters follows a primary"
 _NO_PRIMARY: Final = "no primary is elected"
@@ -605,6 +603,3 @@ def _with_membership_problem(
     if members and all(member.member_id != node.member_id for member in members):
         return replace(node, removed=True, problem="was removed from the cluster")
     return node
-
-
-alias_members(ClusterStatus, STATUS_MEMBERS)

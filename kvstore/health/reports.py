@@ -9,14 +9,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from kvstore.aliases import NODE_REPORT_MEMBERS
 from kvstore.health.codes import Code
 from kvstore.health.dependencies import Dependencies, parse_dependencies
 from kvstore.health.long_steps import StepProgress, parse_progress
 from kvstore.health.problems import Problem, from_json
 from kvstore.settings.address import Address
 from kvstore.text import manual_links
-from raft.util.aliases import alias_members
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,6 +218,3 @@ def observed_problems(node: NodeReport) -> tuple[Problem, ...]:
         return (Problem.of(Code.STRANDED, why, node.node_id),)
     code = Code.TWO_CLUSTERS if manual_links.SPLIT_BRAIN_SECTION in node.trouble else Code.OTHER
     return (Problem.of(code, node.trouble, node.node_id),)
-
-
-alias_members(NodeReport, NODE_REPORT_MEMBERS)

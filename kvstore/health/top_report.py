@@ -138,6 +138,3 @@ class TopReport(TypedDict):
     # The open connections, counted by host, client name and user, the largest count first. None
     # unless the user may run CLIENT LIST.
     connections: NotRequired[list[ConnectionGroup] | None]
-
-
-Node = NodeSummary  # an alias for code that uses the name of earlier releases

@@ -22,7 +22,6 @@ from kvstore.backups.log_replay import apply_log
 from kvstore.health.long_steps import Step, StepProgress, parse_progress, share_done
 from kvstore.manager.deadline import Deadline, TimeLeft
 from kvstore.manager.node_client import (
-    REPLY_BYTES_MAX,
     RefusedError,
     connect_node,
     parse_reply,
@@ -37,6 +36,7 @@ from kvstore.persistence.snapshots import (
     verify_backup_checksum,
 )
 from kvstore.persistence.state_schema import StateDbError, StateHeader
+from kvstore.protocol.line_client import REPLY_BYTES_MAX
 from kvstore.settings.address import Address
 from kvstore.system.background_process import in_background, start_module
 from kvstore.text.manual_links import cluster_command

@@ -22,7 +22,6 @@ from typing import Final, NamedTuple, TextIO
 
 from kvstore.access import open_clusters
 from kvstore.access.acl_file import read_first_users
-from kvstore.aliases import LOCAL_NODE_MEMBERS
 from kvstore.client.login import LOGIN_VARIABLES, Login
 from kvstore.daemon.last_flags import (
     DIRECTIVES,
@@ -63,7 +62,6 @@ from kvstore.text.progress_reports import ClusterBusyError, ManagerError, plural
 from raft.core.membership import VOTERS_MAX
 from raft.storage.disk import sync, sync_directory, write_atomically
 from raft.storage.wal_format import IDENTITY_NAME
-from raft.util.aliases import alias_members
 
 NODES_DEFAULT: Final = 3
 NODES_WITH_WITNESS_MIN: Final = 3
@@ -1035,6 +1033,3 @@ class LocalNodes:
                 f"leave them out. To make it smaller use {self.command('remove', 'NAME', '--node-id')}; for another cluster use "
                 "another --data-dir"
             )
-
-
-alias_members(LocalNode, LOCAL_NODE_MEMBERS)

@@ -38,7 +38,6 @@ from typing import Final
 
 import psutil
 
-from kvstore.aliases import MANAGER_MEMBERS
 from kvstore.health.cluster_checks import ClusterStatus
 from kvstore.health.long_steps import STALLED_S
 from kvstore.manager.lifecycle import NOT_RUNNING, NodeLifecycle
@@ -54,7 +53,6 @@ from kvstore.settings.address import Address
 from kvstore.system.host_checks import port_owner
 from kvstore.text.manual_links import SERVER_NAME
 from kvstore.text.progress_reports import ClusterBusyError, ManagerError, Report, silent
-from raft.util.aliases import alias_members
 
 BASE_PORT_DEFAULT: Final = 6379
 SERVER_SCRIPT: Final = Path(__file__).resolve().parents[2] / "kv_store_server.py"
@@ -437,6 +435,3 @@ class ClusterManager(ClusterOperator):
         # Another manager holds the lock, and may have stopped a node on purpose. So restart nothing
         # this time.
         return []
-
-
-alias_members(ClusterManager, MANAGER_MEMBERS)

@@ -16,7 +16,6 @@ from kvstore.client.login import Login
 from kvstore.errors import AccessError, NoPrimaryError
 from kvstore.manager.secret_login import ClusterSecret
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
-from kvstore.protocol.line_client import REPLY_BYTES_MAX as REPLY_BYTES_MAX
 from kvstore.protocol.line_client import LineClient
 from kvstore.settings.address import PORT_MAX, Address
 from kvstore.text.manual_links import cluster_command

@@ -13,7 +13,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from kvstore.aliases import OPERATOR_KEYWORDS, OPERATOR_MEMBERS
 from kvstore.health.cluster_checks import ClusterStatus, able_voters, outage
 from kvstore.health.codes import Code
 from kvstore.health.dependencies import LUA, OK
@@ -30,7 +29,6 @@ from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
 from kvstore.text import manual_links
 from kvstore.text.progress_reports import ManagerError, Report, pluralize, silent
-from raft.util.aliases import alias_members, old_keywords
 
 # How long to wait for a node's reply. This is enough for FAILOVER, because a leadership transfer
 # ends within one election timeout.
@@ -458,7 +456,6 @@ class ClusterOperator:
         """
         acl_users.repair_users(path, self.require_primary(), report)
 
-    @old_keywords(OPERATOR_KEYWORDS)
     def move(self, target: str, report: Report = print, *, dry_run: bool = False) -> None:
         """Migrate all keys to the store that the URL names, and redirect applications to it."""
         migrate.migrate_keys(target, self._source_cluster(), report, dry_run=dry_run)
@@ -503,6 +500,3 @@ class ClusterOperator:
                 return row.address
         names = ", ".join(row.node_id for row in rows)
         raise ManagerError(f"there is no {node}, only {names} (HOST:PORT names a node as well)")
-
-
-alias_members(ClusterOperator, OPERATOR_MEMBERS)

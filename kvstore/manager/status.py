@@ -21,8 +21,6 @@ from kvstore.settings.address import Address
 
 # The longer timeout for fetching the member list, and for asking an overloaded node again.
 PATIENT_TIMEOUT_S: Final = 3.0
-# Objects pickled by versions 0.5.0 and 0.6.0 refer to the two classes by these names.
-NodeRow, MemberRow = NodeReport, MemberReport
 
 
 def collect_status(seen: Sequence[NodeReport], cluster_id: str | None = None) -> ClusterStatus:

@@ -794,6 +794,3 @@ def _remote_address(transport: asyncio.BaseTransport) -> str:
     if there[0] == here[0] or address.is_loopback:
         return ""
     return f"[{address}]:{there[1]}" if address.version == 6 else f"{address}:{there[1]}"
-
-
-Client = ProxyClient  # an alias under which earlier releases published the class

@@ -16,10 +16,11 @@ import celery
 from celery.app import utils as celery_utils
 from kombu.utils import url as kombu_url
 
-from kvstore.failover.nodes import DEFAULT_PORT, Address, KnownNode, parse_nodes, split_url
+from kvstore.failover.nodes import Address, KnownNode, parse_nodes, split_url
 from kvstore.redis import Redis, SSLConnection
 from kvstore.redis.options import OWN_OPTIONS
 from kvstore.redis.urls import is_redis_url, join_urls, mask_passwords
+from kvstore.settings.endpoints import DEFAULT_PORT
 
 _MASK: Final = "*" * 8  # as in Celery's reports
 

@@ -43,7 +43,7 @@ from kvstore.failover.errors import (
     was_executed,
 )
 from kvstore.failover.link import TIMEOUT_MIN_S, Reader
-from kvstore.failover.nodes import DEFAULT_PORT, shared_cluster
+from kvstore.failover.nodes import shared_cluster
 from kvstore.failover.outage import Deadline, Outage
 from kvstore.failover.session import PENDING, UNCONFIRMED_POP, Session
 from kvstore.failover.silence import Silence
@@ -69,6 +69,7 @@ from kvstore.redis.options import (
 from kvstore.redis.pops import CallerPop, is_in_blocking_call, keep_popped, requeue
 from kvstore.redis.prober import ThreadProber, address_count
 from kvstore.redis.requests import PackedRequests, command_name
+from kvstore.settings.endpoints import DEFAULT_PORT
 
 log = logging.getLogger(__name__)
 

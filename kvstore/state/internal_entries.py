@@ -225,6 +225,3 @@ def empty_state_payloads(now_ns: int, databases: int) -> list[bytes]:
     """
     level, renew, _, *others = bootstrap_payloads(now_ns, is_restored=False, databases=databases)
     return [level, renew, *others]
-
-
-Node = PrimaryNode  # the name in earlier releases

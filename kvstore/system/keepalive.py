@@ -28,8 +28,6 @@ import sys
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from kvstore.protocol.timeouts import KEEPALIVE_S as KEEPALIVE_S  # re-exported for compatibility
-
 PROBE_INTERVAL_S: Final = 1  # the shortest interval that the kernel allows
 # A host counts as silent once this many TCP probes or retransmissions are unanswered. One is not
 # enough, because its answer may be on its way.

@@ -39,7 +39,6 @@ from itertools import takewhile
 from typing import Final
 
 from raft.core.entries import Entry, EntryChunk, EntryKind
-from raft.util.aliases import ASSEMBLER_KEYWORDS, ASSEMBLER_MEMBERS, alias_members, old_keywords
 
 # The limit on the total size of the long commands whose chunks are being buffered. The chunks of a
 # write that would exceed it are refused. All servers must use the same value, or their states would
@@ -170,7 +169,6 @@ class ChunkAssembler:
         """Return the number of bytes received so far for each incomplete write, by write id."""
         return {each: write.received_bytes for each, write in self._incomplete.copy().items()}
 
-    @old_keywords(ASSEMBLER_KEYWORDS)
     def apply(
         self,
         entries: Sequence[Entry],
@@ -260,6 +258,3 @@ class ChunkAssembler:
 
 def _is_chunk_end_marker(entry: Entry) -> bool:
     return entry.kind is EntryKind.CHUNK and entry.data[0] == _END
-
-
-alias_members(ChunkAssembler, ASSEMBLER_MEMBERS, ASSEMBLER_KEYWORDS)

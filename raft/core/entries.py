@@ -27,7 +27,6 @@ class EntryKind(IntEnum):
     # it applies them (``raft/requests/forwarding.py``).
     MARK = 3
     CHUNK = 4  # a piece of a long command (``raft/core/chunks.py``)
-    PART = CHUNK  # an alias for code written against version 0.6.0
     # An entry that records the newest protocol version that all members support. Its data is that
     # version number in decimal digits (``raft/apply/file_state.py``).
     PROTOCOL = 5

@@ -13,7 +13,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from raft.util.aliases import MEMBERSHIP_MEMBERS, alias_members
 from raft.util.json_input import parse_json
 
 MemberId = str
@@ -258,6 +257,3 @@ class MembershipLog:
         if self.admitted_index is None:
             mine = (i for i, m in self._changes if i <= commit_index and m.get(self._member_id))
             self.admitted_index = next(mine, None)
-
-
-alias_members(Membership, MEMBERSHIP_MEMBERS)

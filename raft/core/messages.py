@@ -20,7 +20,6 @@ from typing import Final, NamedTuple
 from raft.core.entries import Entry, EntryKind
 from raft.core.membership import MemberId
 from raft.core.version import PROTOCOL, VERSION
-from raft.util.aliases import VERSION_MEMBERS, alias_members
 
 
 class ImpossibleMessageError(Exception):
@@ -462,6 +461,3 @@ MESSAGES_BY_PROTOCOL: Final[Mapping[int, Sequence[type[Message]]]] = {
 _SINCE_PROTOCOL: Final = {
     kind: since for since, kinds in MESSAGES_BY_PROTOCOL.items() for kind in kinds
 }
-
-
-alias_members(PeerVersion, VERSION_MEMBERS)

@@ -9,7 +9,6 @@ from typing import NamedTuple
 from raft.core.entries import Entry, HardState
 from raft.core.limits import APPEND_BYTES_MAX, CHUNK_THRESHOLD_BYTES, LOG_CHUNK_BYTES
 from raft.core.messages import Message
-from raft.util.aliases import CONFIG_FIELDS, alias_fields
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +111,3 @@ class SnapshotDue:
     """
 
     needed_index: int
-
-
-alias_fields(RaftConfig, CONFIG_FIELDS)

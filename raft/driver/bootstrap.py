@@ -20,7 +20,6 @@ from raft.core.log import RaftLog
 from raft.core.membership import Member, MemberId, Membership, Snapshot
 from raft.storage.wal import RecoveredLog, ReplicationLog
 from raft.storage.wal_format import DataDirError
-from raft.util.aliases import BOOTSTRAP_KEYWORDS, old_keywords
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +51,6 @@ def open_log(
     )
 
 
-@old_keywords(BOOTSTRAP_KEYWORDS)
 def bootstrap_cluster(
     disk: ReplicationLog, first_member: Member, commands: Sequence[bytes] = ()
 ) -> None:

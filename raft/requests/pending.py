@@ -11,7 +11,6 @@ from queue import SimpleQueue
 from typing import Any
 
 from raft.core.errors import RaftError
-from raft.util.aliases import REQUEST_FIELDS, alias_fields
 
 
 class PendingRequest:
@@ -131,6 +130,3 @@ def wait_for(begin: Callable[[Callable[[PendingRequest], None]], None]) -> Pendi
             # error. Break that cycle, or it would keep the commands in memory.
             del pending
     return pending
-
-
-alias_fields(PendingRequest, REQUEST_FIELDS)

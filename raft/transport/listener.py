@@ -47,14 +47,6 @@ from raft.transport.sockets import (
     shutdown_socket,
 )
 from raft.transport.tls import TlsSocket
-from raft.util.aliases import (
-    LISTENER_FIELDS,
-    LISTENER_KEYWORDS,
-    LISTENER_MEMBERS,
-    alias_fields,
-    alias_members,
-    old_keywords,
-)
 from raft.util.clock import REAL_CLOCK, Clock, RealDeadline
 from raft.util.fatal import FatalErrorGuard
 
@@ -107,7 +99,6 @@ class _InboundConnection:
 class PeerListener:
     """The peer port. It is bound on creation, and serves peers after ``start``."""
 
-    @old_keywords(LISTENER_KEYWORDS)
     def __init__(
         self,
         host: str,
@@ -497,7 +488,3 @@ class PeerListener:
 
 def _empty_reply(request: bytes) -> bytes:
     return b""
-
-
-alias_members(PeerListener, LISTENER_MEMBERS)
-alias_fields(PeerListener, LISTENER_FIELDS)

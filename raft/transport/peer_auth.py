@@ -27,7 +27,6 @@ from raft.transport.frames import FrameError, Hello, Refused, encode_handshake
 from raft.transport.handshake import receive_handshake
 from raft.transport.sockets import TCP, Transport, is_beyond_loopback
 from raft.transport.tls import HELLO_BYTE, Certificates, TlsSocket
-from raft.util.aliases import AUTH_KEYWORDS, AUTH_MEMBERS, alias_members
 
 NONCE_BYTES: Final = 16
 
@@ -192,6 +191,3 @@ def _compute_proof(secret: bytes, side: str, hello: Hello, answer: Hello) -> str
 def _proofs_match(received: str, proof: str) -> bool:
     """Compare in constant time, as bytes: ``compare_digest`` rejects non-ASCII text."""
     return hmac.compare_digest(received.encode(), proof.encode())
-
-
-alias_members(PeerAuth, AUTH_MEMBERS, AUTH_KEYWORDS)

@@ -150,7 +150,7 @@ def test_importing_the_client_fails_clearly_if_another_module_is_named_raft(
 @pytest.mark.parametrize(
     ("left", "code"),
     [
-        ("", "import kv_client"),
+        ("", "import kvstore.client"),
         ("", "import sys; sys.argv = ['kv-store-server']; import kv_store_server"),
         ("__pycache__", "from kvstore import KVStoreClient"),
         ("__init__.py", "import sys; sys.argv = ['kv-store-server']; import kv_store_server"),
@@ -159,7 +159,7 @@ def test_importing_the_client_fails_clearly_if_another_module_is_named_raft(
 def test_programs_say_how_to_reinstall_a_missing_or_mismatched_raft_package(
     tmp_path: Path, left: str, code: str
 ) -> None:
-    for name in ("kvstore", "kv_client.py", "kv_store_server.py"):
+    for name in ("kvstore", "kv_store_server.py"):
         copy = shutil.copytree if (ROOT / name).is_dir() else shutil.copy
         copy(ROOT / name, tmp_path / name)
     if left:
@@ -187,6 +187,6 @@ def test_importing_kvstore_errors_loads_only_a_few_modules() -> None:
     )
 
     assert done.stdout.split() == [
-        *("__future__", "kvstore", "kvstore.aliases", "kvstore.errors", "kvstore.startup"),
-        *("raft", "raft.core", "raft.core.errors", "raft.util", "raft.util.aliases"),
+        *("__future__", "kvstore", "kvstore.errors", "kvstore.startup"),
+        *("raft", "raft.core", "raft.core.errors"),
     ]

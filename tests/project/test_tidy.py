@@ -45,7 +45,6 @@ SHARED: Final = (
     *("kvstore.access.acl_file", "kvstore.access.users"),  # for ACL files
     *("kvstore.client", "kvstore.settings", "kvstore.commands", "kvstore.protocol"),
     *(
-        "kvstore.aliases",
         "kvstore.errors",
         "kvstore.health",
         "kvstore.in_place_of_redis.readers",

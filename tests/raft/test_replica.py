@@ -129,16 +129,6 @@ def test_every_error_named_in_the_raft_docs_is_exported() -> None:
     assert named - {*raft.__all__, *dir(builtins)} == set()
 
 
-def test_node_class_still_offers_the_attributes_that_older_releases_had(
-    factory: ReplicaFactory,
-) -> None:
-    node: Any = factory.bootstrapped()[0]._node
-
-    assert all(hasattr(node, name) for name in raft.node._MOVED)
-    assert (node.is_alive(node.identity.member_id), node.room_trouble()) == (True, "")
-    assert not hasattr(node, "no_such_member")
-
-
 def test_restarting_with_the_bootstrap_flag_keeps_the_existing_data(
     factory: ReplicaFactory,
 ) -> None:

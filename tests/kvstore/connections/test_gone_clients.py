@@ -13,7 +13,7 @@ from contextlib import suppress
 import pytest
 
 from kvstore.overload.fair_queue import FairQueue
-from kvstore.system.keepalive import KEEPALIVE_S
+from kvstore.protocol.timeouts import KEEPALIVE_S
 from kvstore.system.listen_queues import SHORT_BACKLOG
 from kvstore.system.log_limit import BURST_LINES
 from tests.simulated.whole_system.cluster import PROXY_PORT, Cluster, Node, add_machine, eventually

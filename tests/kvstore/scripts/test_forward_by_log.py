@@ -79,7 +79,7 @@ def test_forwarded_script_takes_effect_only_once_even_if_two_primaries_run_it(
 
     assert read_one(store, [b"GET", b"n"], 0) == b"1"
     assert not store.forwarded_scripts
-    assert store.take_script_results() == [
+    assert store.local.take_changes().script_results == [
         ScriptResult(b"name", [b":1\r\n"], store.applied_index - 1, True)
     ]
 
@@ -94,7 +94,7 @@ def test_secondary_learns_which_commands_its_forwarded_script_ran(
     write(store, *answer, stamp_ms=0)
 
     assert read_one(store, [b"GET", b"n"], 0) == b"1"
-    assert store.take_script_results() == [
+    assert store.local.take_changes().script_results == [
         ScriptResult(b"name", [b":1\r\n"], store.applied_index, True, b"the calls")
     ]
 

@@ -30,7 +30,6 @@ from raft.core.entries import Entry, EntryKind
 from tests.raft.support.clock import SteppedClock
 from tests.raft.support.waits import eventually
 from tests.support.in_process.prompt_node import agree_on, client_of
-from tests.support.states import write
 
 
 class RecordingObserver(ApplyObserver):
@@ -203,26 +202,6 @@ def test_change_listeners_are_still_notified_after_a_snapshot_is_installed(follo
         *((1, b"SET", [(0, b"a")], []), "end", "applied"),
     ]
     assert machine.store.context.local.misses == 1
-
-
-def test_change_listener_written_for_version_0_7_0_still_sees_transactions():
-    store, heard = KeyValueStore(), []
-
-    class OldObserver:
-        def on_command(self, index, database, argv, reply, touched):
-            heard.append(argv[0])
-
-        def on_transaction(self, *, begins):
-            heard.append(begins)
-
-    store.add_observer(OldObserver())
-    store.on_stream = lambda: heard.append("stream")
-    write(
-        store, *encode_exec([(NO_ENVELOPE, [b"SET", b"a", b"1"]), (NO_ENVELOPE, [b"INCR", b"a"])])
-    )
-    write(store, b"SYSTEM", b"replica stream", b"0", b"id")
-
-    assert heard == [True, b"SET", b"INCR", False, "stream"]
 
 
 class NamedObserver(ApplyObserver):

@@ -305,15 +305,16 @@ def _replace_seams(version: str = "") -> None:
     else:
         memory["read_pools"] = lambda: own_program().machine.memory_pools
         seams["kvstore.system.memory_pools"] = memory
-    moved = importlib.import_module("kvstore.aliases").MOVED_MODULES
-    # An older release may have a module under its former name.
-    former = {
-        new: old
-        for old, new in moved.items()
-        if version and not (releases.trees[version] / f"{new.replace('.', '/')}.py").exists()
-    }
     for module, members in seams.items():
-        _replace_members(name_in_release(former.get(module, module), version), members)
+        _replace_members(_find_in_release(module, version) if version else module, members)
+
+
+def _find_in_release(module: str, version: str) -> str:
+    """Return the importable name of ``module`` in a release, which may have it in another folder."""
+    tree = releases.trees[version]
+    package, *_, name = module.split(".")
+    [path] = (tree / package).rglob(f"{name}.py")
+    return name_in_release(".".join(path.relative_to(tree).with_suffix("").parts), version)
 
 
 def _replace_members(module: str, members: dict[str, object]) -> None:
