@@ -21,7 +21,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import BinaryIO, Final
 
-from kvstore.in_place_of_redis.readers import rdb_file_reader
+from kvstore.data.rdb import rdb_file_reader
 from kvstore.settings.redis_directives import is_redis_conf
 from kvstore.text.manual_links import REDIS_CONF, SERVER, cluster_command
 

@@ -36,10 +36,10 @@ from kvstore.client.load_input_decoding import LoadError as LoadError
 from kvstore.client.load_input_decoding import open_input
 from kvstore.client.terminal_output import escaped_line, safe_console, safe_printer
 from kvstore.client.value_to_commands import Request, requests_to_set, without_replacing
+from kvstore.data.rdb import rdb_file_reader
 from kvstore.data.rdb.file_format import MAGIC, has_rdb_magic
 from kvstore.data.rdb.serialization import RdbError, RdbValue
 from kvstore.errors import BadRequestError, KVError
-from kvstore.in_place_of_redis.readers import rdb_file_reader
 from kvstore.protocol.arguments import DATABASES, printable
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.protocol.replies import Reply

@@ -9,7 +9,6 @@ Nothing here needs a store, a connection or a clock.
 
 from __future__ import annotations
 
-import binascii
 from collections.abc import Collection, Mapping
 from itertools import pairwise
 from types import MappingProxyType
@@ -211,19 +210,6 @@ def _redact_hello(argv: Argv) -> Argv:
         shown[start:end] = [b"(redacted)"] * (end - start)
         at = end if hidden else end + 1
     return shown
-
-
-def crc16_slot(key: bytes) -> int:
-    """The cluster slot of a key, 0..16383. If it has a non-empty ``{tag}``, only the tag counts.
-
-    Source: Redis cluster specification, "Key distribution model" and "Hash tags".
-    """
-    opening = key.find(b"{")
-    if opening >= 0:
-        closing = key.find(b"}", opening + 1)
-        if closing > opening + 1:
-            key = key[opening + 1 : closing]
-    return binascii.crc_hqx(key, 0) & 16383
 
 
 # ---- HELP --------------------------------------------------------------------------------------

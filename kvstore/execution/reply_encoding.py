@@ -18,6 +18,7 @@ from kvstore.errors import (
     StaleAdmissionError,
 )
 from kvstore.protocol import resp
+from kvstore.protocol.hash_slot import crc16_slot
 from kvstore.protocol.replies import (
     REPLIES_BYTES_MAX,
     Argv,
@@ -139,4 +140,4 @@ def _hash_slot(argv: Argv) -> int:
     """Return the hash slot for a MOVED error. The cluster has one shard, which holds all slots."""
     argv = registry.unwrap_session(argv)
     keys = registry.keys_of(registry.lookup(argv), argv)
-    return registry.crc16_slot(keys[0]) if keys else 0
+    return crc16_slot(keys[0]) if keys else 0

@@ -1,7 +1,7 @@
 """Keeps Redis' directory in a state from which a Redis starts with every write, or not at all.
 
 Rule 1: before a node takes a write, it puts a stale mark into the manifest of the append-only files
-(AOF). No Redis starts while that mark is there: see ``readers/stale_marks.py``.
+(AOF). No Redis starts while that mark is there: see ``stale_marks.py``.
 Rule 2: only a clean stop removes the mark, after the last dump is on disk. With ``appendonly yes``,
 a copy of that dump becomes the AOF. Replacing the manifest is the last step, and is atomic. So a
 kill or an error at any earlier moment leaves the mark.
@@ -26,16 +26,16 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import Final
 
+from kvstore.data.rdb.rdb_file_reader import is_readable_by_redis_6
 from kvstore.in_place_of_redis.known_files import KnownFiles, Origin
-from kvstore.in_place_of_redis.readers.layout import FoundFiles, find_files
-from kvstore.in_place_of_redis.readers.rdb_file_reader import is_readable_by_redis_6
-from kvstore.in_place_of_redis.readers.stale_marks import (
+from kvstore.in_place_of_redis.layout import FoundFiles, find_files
+from kvstore.in_place_of_redis.redis_data import RedisDataError, has_loaded_redis_data
+from kvstore.in_place_of_redis.stale_marks import (
     REDIS_6_STUB,
     has_stale_mark,
     split_marks,
     stale_mark,
 )
-from kvstore.in_place_of_redis.redis_data import RedisDataError, has_loaded_redis_data
 from kvstore.settings.config import Settings
 from kvstore.text import manual_links
 from raft.storage.disk import RECOVERABLE_DISK_ERRORS, sync, sync_directory, write_new_file

@@ -26,11 +26,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from kvstore.data.rdb.rdb_file_reader import is_aborted_copy
 from kvstore.errors import BadRequestError
 from kvstore.feeds.psync.full_sync import FullSyncError, temporary_rdb
 from kvstore.in_place_of_redis.handover import Handover
 from kvstore.in_place_of_redis.known_files import KnownFile, KnownFiles, Origin
-from kvstore.in_place_of_redis.readers.rdb_file_reader import is_aborted_copy
 from kvstore.in_place_of_redis.redis_data import RedisDataError, dump_dialect
 from kvstore.persistence.rdb_writer import Dialect
 from kvstore.persistence.snapshots import SnapshotReader

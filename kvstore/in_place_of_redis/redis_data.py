@@ -27,20 +27,20 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.data.engine.dirty_rows import RowSlice
-from kvstore.data.rdb.serialization import RdbError
-from kvstore.health.long_steps import Step, StepProgress
-from kvstore.in_place_of_redis.known_files import KnownFile, KnownFiles, Origin
-from kvstore.in_place_of_redis.readers.aof_reader import AofError
-from kvstore.in_place_of_redis.readers.layout import FoundFiles, find_files
-from kvstore.in_place_of_redis.readers.rdb_file_reader import (
+from kvstore.data.rdb.aof_reader import AofError
+from kvstore.data.rdb.rdb_file_reader import (
     check_dump_is_complete,
     has_keys,
     is_aborted_copy,
     is_written_by_this_store,
     is_written_by_valkey,
 )
-from kvstore.in_place_of_redis.readers.stale_marks import has_stale_mark
+from kvstore.data.rdb.serialization import RdbError
+from kvstore.health.long_steps import Step, StepProgress
+from kvstore.in_place_of_redis.known_files import KnownFile, KnownFiles, Origin
+from kvstore.in_place_of_redis.layout import FoundFiles, find_files
 from kvstore.in_place_of_redis.redis_replay import Replay, ReplayError
+from kvstore.in_place_of_redis.stale_marks import has_stale_mark
 from kvstore.persistence.load_progress import LOG_INTERVAL_S
 from kvstore.persistence.rdb_writer import Dialect
 from kvstore.persistence.state_db import StateDb

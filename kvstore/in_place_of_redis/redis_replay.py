@@ -24,7 +24,15 @@ from kvstore.commands.dispatch import find_handler, validate
 from kvstore.commands.registry import keys_of, lookup
 from kvstore.data.dump import parse_restore, without_trailer
 from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.rdb.aof_reader import AofError, CommandReader
 from kvstore.data.rdb.file_format import CHECKSUM_BYTES, HEADER_BYTES, has_rdb_magic
+from kvstore.data.rdb.rdb_file_reader import (
+    EMPTY,
+    LibraryCode,
+    RdbParser,
+    Record,
+    verify_checksum,
+)
 from kvstore.data.rdb.serialization import (
     NO_PRODUCER_IDS,
     RdbError,
@@ -34,14 +42,6 @@ from kvstore.data.rdb.serialization import (
 )
 from kvstore.data.rdb_value_conversion import import_value
 from kvstore.errors import BadRequestError, KVError, TooLargeError
-from kvstore.in_place_of_redis.readers.aof_reader import AofError, CommandReader
-from kvstore.in_place_of_redis.readers.rdb_file_reader import (
-    EMPTY,
-    LibraryCode,
-    RdbParser,
-    Record,
-    verify_checksum,
-)
 from kvstore.protocol.arguments import Expiry, parse_int, printable
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.protocol.replies import Argv

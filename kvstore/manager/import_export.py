@@ -30,10 +30,10 @@ from kvstore.client.aof_detection import find_aof
 from kvstore.client.json_collections import to_json
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, LoadError, load
 from kvstore.client.login import Login
+from kvstore.data.rdb import rdb_file_reader
 from kvstore.data.rdb.file_format import MAGIC, has_rdb_magic
 from kvstore.data.rdb_value_conversion import export_value
 from kvstore.errors import KVError
-from kvstore.in_place_of_redis.readers import rdb_file_reader
 from kvstore.manager import acl_users, backups
 from kvstore.manager.migration import redis_import
 from kvstore.persistence.snapshots import load_state_from_db_file

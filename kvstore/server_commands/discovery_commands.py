@@ -26,9 +26,9 @@ from typing import Final
 
 from kvstore.access.users import NO_PERMISSIONS_USER
 from kvstore.client_state.client import Client
-from kvstore.commands.registry import crc16_slot
 from kvstore.errors import BadRequestError, KVError, NoPrimaryError
 from kvstore.protocol.arguments import parse_int, printable
+from kvstore.protocol.hash_slot import crc16_slot
 from kvstore.protocol.keyless_command_checks import SWITCH_CHANNEL
 from kvstore.protocol.replies import Argv, Reply, SimpleString, Verbatim
 from kvstore.protocol.slot_map import SLOTS, Shard, ShardNode

@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from kvstore.commands.registry import crc16_slot
 from kvstore.errors import NoPrimaryError, OutcomeUnknownError
+from kvstore.protocol.hash_slot import crc16_slot
 from kvstore.protocol.resp import encode_request
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
 

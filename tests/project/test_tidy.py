@@ -27,7 +27,7 @@ PACKAGES: Final = """
     http connections execution daemon watchdog bootstrap server_commands client_state service
     backups in_place_of_redis peers memory overload statistics scripts feeds access persistence state
     django redis proxy failover client
-    health in_place_of_redis.readers system settings commands data protocol text
+    health system settings commands data protocol text
 """
 LAYERS: Final = ("programs", *(f"kvstore.{name}" for name in PACKAGES.split()), "kvstore", "raft")
 # These modules re-export names of the client library, so they belong to the top layer.
@@ -47,7 +47,6 @@ SHARED: Final = (
     *(
         "kvstore.errors",
         "kvstore.health",
-        "kvstore.in_place_of_redis.readers",
         "kvstore.text",
         "kvstore.system.keepalive",
         "kvstore.protocol.timeouts",
@@ -78,8 +77,7 @@ SHARED: Final = (
     *(
         "kvstore.data.rdb_value_conversion",
         "kvstore.data.dump",
-        "kvstore.data.rdb.file_format",
-        "kvstore.data.rdb.serialization",
+        "kvstore.data.rdb",
     ),  # for exports of backups, and imports from Redis
 )
 
@@ -95,6 +93,8 @@ PURE: Final = (
 NOT_PURE: Final = (
     # These store state on disk.
     *("raft.apply.file_state", "raft.apply.halt_file", "raft.apply.witness"),
+    # These read the files of a Redis. No command calls them.
+    *("kvstore.data.rdb.aof_reader", "kvstore.data.rdb.rdb_file_reader"),
     # These wrap the pure code with threads and locks.
     "kvstore.state.replica_stream",
     *("raft.apply.applier", "raft.requests.pending"),

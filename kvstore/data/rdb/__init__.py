@@ -1,1 +1,1 @@
-"""Redis' serialization format, as used by DUMP and dump.rdb."""
+"""Redis' serialization format, as used by DUMP, and the readers of its RDB and AOF files."""

@@ -11,9 +11,8 @@ auxiliary field before the hash instead, which is still read:
 
     kvstore-field-expiry | the key; for each field that expires: its name, 8 bytes of Unix ms
 
-``kvstore/persistence/rdb_writer.py`` writes such files, and
-``kvstore/in_place_of_redis/readers/rdb_file_reader.py`` reads them. The values in them are encoded
-by ``kvstore/data/rdb/serialization.py``.
+``kvstore/persistence/rdb_writer.py`` writes such files, and ``rdb_file_reader.py`` reads them. The
+values in them are encoded by ``serialization.py``.
 """
 
 from __future__ import annotations

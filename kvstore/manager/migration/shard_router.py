@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, cast
 
-from kvstore.commands.registry import crc16_slot
 from kvstore.errors import BadRequestError, BusyError, KVError, NoPrimaryError, NotPrimaryError
 from kvstore.manager.migration.redis_connection import RedisConnection
+from kvstore.protocol.hash_slot import crc16_slot
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.slot_map import SLOTS, Shard, ShardNode, parse_shards
 from kvstore.settings.address import Address

@@ -18,10 +18,10 @@ from typing import Final
 import pytest
 
 from kvstore.data.dump import encode_dump
+from kvstore.data.rdb.aof_reader import CommandReader
+from kvstore.data.rdb.rdb_file_reader import LibraryCode, read_records
 from kvstore.data.rdb.serialization import ListValue, RdbValue, StreamValue, canonical_form
 from kvstore.data.rdb_value_conversion import export_value
-from kvstore.in_place_of_redis.readers.aof_reader import CommandReader
-from kvstore.in_place_of_redis.readers.rdb_file_reader import LibraryCode, read_records
 from kvstore.in_place_of_redis.redis_data import RedisDataError, load_redis_data
 from kvstore.persistence.state_db import StateDb
 from kvstore.protocol.resp import encode_request

@@ -31,11 +31,11 @@ from kvstore.access.users import User, hash_password, parse_stored_user, replica
 from kvstore.client.login import Login
 from kvstore.client_state.client import Client
 from kvstore.client_state.client_socket import ClientSocket
-from kvstore.commands.registry import crc16_slot
 from kvstore.connections.listener import TCPServer
 from kvstore.errors import ForbiddenError, WrongPasswordError
 from kvstore.execution.engine import Attempt
 from kvstore.execution.request import Request
+from kvstore.protocol.hash_slot import crc16_slot
 from kvstore.protocol.resp import encode_request
 from kvstore.service.barriers import Barrier
 from kvstore.settings.config import RedisOptions

@@ -12,7 +12,6 @@ from kvstore.commands.dispatch import COMMAND_FUNCTIONS, can_ack_before_apply, v
 from kvstore.commands.registry import (
     COMMANDS,
     INTERNAL,
-    crc16_slot,
     help_entries,
     lookup,
     required_cluster_level,
@@ -24,6 +23,7 @@ from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.protocol.arguments import INT64_MAX, INT64_MIN, parse_int
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.glob_patterns import PATTERN_BYTES_MAX
+from kvstore.protocol.hash_slot import crc16_slot
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.version import BLOCKS_LEVEL, NEW_DUMPS_LEVEL, PROGRAM, USERS_LEVEL
 from tests.support.usages import least, requests

@@ -13,7 +13,7 @@ import pytest
 import redis
 
 from kvstore.connections.listener import TCPServer
-from kvstore.in_place_of_redis.readers.rdb_file_reader import read_records
+from kvstore.data.rdb.rdb_file_reader import read_records
 from kvstore.persistence import rdb_writer
 from kvstore.persistence.snapshots import SnapshotReader
 from kvstore.settings.value_types import parse_save_points

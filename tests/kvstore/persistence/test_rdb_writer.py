@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from benchmarks.blocks import new_store
+from kvstore.data.rdb.rdb_file_reader import LibraryCode, Record, read_records
 from kvstore.data.rdb.serialization import (
     ExpiringHashValue,
     HashValue,
@@ -23,7 +24,6 @@ from kvstore.data.rdb.serialization import (
     canonical_form,
 )
 from kvstore.data.rdb_value_conversion import export_value
-from kvstore.in_place_of_redis.readers.rdb_file_reader import LibraryCode, Record, read_records
 from kvstore.persistence import rdb_writer
 from kvstore.persistence.rdb_writer import Dialect
 from kvstore.persistence.state_db import StateDb

@@ -7,8 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.in_place_of_redis.readers.aof_reader import manifest_files
-from kvstore.in_place_of_redis.readers.stale_marks import REDIS_6_STUB, split_marks
+from kvstore.data.rdb.aof_reader import manifest_files
+from kvstore.in_place_of_redis.stale_marks import REDIS_6_STUB, split_marks
 from kvstore.settings.redis_data_files import RedisDataFiles
 
 _MARKS_BYTES_MAX: Final = 1 << 16

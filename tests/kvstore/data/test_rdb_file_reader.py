@@ -13,12 +13,12 @@ import pytest
 
 from kvstore.client.aof_detection import find_aof
 from kvstore.data.rdb.crc64 import crc64
-from kvstore.data.rdb.serialization import HashValue, RdbError
-from kvstore.in_place_of_redis.readers.rdb_file_reader import (
+from kvstore.data.rdb.rdb_file_reader import (
     LibraryCode,
     read_records,
     verify_checksum,
 )
+from kvstore.data.rdb.serialization import HashValue, RdbError
 from tests.support.rdb_values import VALUES
 
 _VECTOR_SET = bytes.fromhex("81bde72da2bb1eb400")  # The RDB type id of Redis' vector set module.

@@ -1,7 +1,7 @@
 """Reads the keys of a ``dump.rdb``, Redis' snapshot file.
 
-``kvstore/data/rdb/file_format.py`` has the format. The file is memory-mapped and read sequentially,
-so it may be larger than memory. Only one value at a time has to fit.
+``file_format.py`` has the format. The file is memory-mapped and read sequentially, so it may be
+larger than memory. Only one value at a time has to fit.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.commands.registry import crc16_slot
 from kvstore.data.rdb import file_format as rdb
 from kvstore.data.rdb.crc64 import crc64
 from kvstore.data.rdb.serialization import (
@@ -32,6 +31,7 @@ from kvstore.data.rdb.serialization import (
     skip_module,
 )
 from kvstore.protocol.arguments import printable
+from kvstore.protocol.hash_slot import crc16_slot
 
 AOF_IMPORT_ADVICE: Final = (
     "import from the running Redis. If none runs, start one with a copy of that folder "

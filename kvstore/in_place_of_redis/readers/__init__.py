@@ -1,1 +1,0 @@
-"""Readers of the files in which Redis keeps its data: its dump and its append-only files."""
