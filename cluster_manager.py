@@ -28,7 +28,7 @@ import psutil
 from kvstore.cli.action_flag import has_action_flag, parse_action_flag
 from kvstore.cli.actions import name_cluster, run
 from kvstore.cli.parsing import EXIT_USAGE, parse_subcommand
-from kvstore.client.terminal_output import print_error
+from kvstore.client.terminal_output import escape_unencodable_output, print_error
 from kvstore.manager.backups import verify
 from kvstore.manager.manager import SERVER_SCRIPT, ClusterManager
 from kvstore.settings.config import ConfigError
@@ -49,6 +49,7 @@ EXIT_INTERRUPTED: Final = 128 + signal.SIGINT
 def main(argv: Sequence[str] | None = None, server_script: Path = SERVER_SCRIPT) -> int:
     """Run the command line; returns the exit status."""
     open_standard_streams()
+    escape_unencodable_output()
     # The node processes are meant to outlive this program, so silence the warning of ``-X dev``.
     warnings.filterwarnings("ignore", "subprocess [0-9]+ is still running", ResourceWarning)
     args = sys.argv[1:] if argv is None else argv

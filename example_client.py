@@ -41,7 +41,7 @@ from kvstore.client.login import name_cluster_at
 from kvstore.client.prompt_help import help_text
 from kvstore.client.repl import interact, lines_from_file
 from kvstore.client.single_command import run_command, scan_keys
-from kvstore.client.terminal_output import print_error, print_text
+from kvstore.client.terminal_output import escape_unencodable_output, print_error, print_text
 from kvstore.errors import AccessError, KVError, MismatchError, NoPrimaryError, NotPrimaryError
 from kvstore.settings.config import ConfigError
 from kvstore.startup import explain_import_error
@@ -505,12 +505,9 @@ def _connect_and_run(options: argparse.Namespace, command: Sequence[str]) -> int
 
 
 def _configure_stream_encodings() -> None:
-    """Accept input that is not UTF-8, and escape characters that the terminal does not have."""
-    for stream, errors in ((sys.stdin, "surrogateescape"), (sys.stdout, "backslashreplace")):
-        if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors=errors)
-    if isinstance(sys.stdin, io.TextIOWrapper) and sys.stdin.encoding.lower() == "utf-8":
-        # Skip the byte order mark of Windows editors.
+    escape_unencodable_output()
+    if isinstance(sys.stdin, io.TextIOWrapper) and not sys.stdin.isatty():
+        # ``parse_line`` refuses a line that is not UTF-8, and the other lines still run.
         sys.stdin.reconfigure(encoding="utf-8-sig", errors="surrogateescape")
 
 

@@ -16,7 +16,6 @@ import os
 import re
 import unicodedata
 from bisect import bisect_left
-from codecs import BOM_UTF8
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -30,16 +29,15 @@ from kvstore.protocol.arguments import decode_arg, encode_arg, printable
 from kvstore.protocol.replies import Argv
 from kvstore.settings.config import ConfigError, Settings
 from kvstore.settings.passwords import DEFAULT_USER
-from raft.util.text_file import strip_bom
+from raft.util.text_file import NOT_UTF8, read_byte_lines
 
-ACL_FILE_BYTES_MAX: Final = 16 * 1024**2
 ERRORS_SHOWN_MAX: Final = 10
 NO_ADMINISTRATOR: Final = (
     "no user would be left who can log in and change users. Add one, such as "
     "`user admin on >PASSWORD ~* &* +@all`"
 )
-_SNIFFED_BYTES: Final = 64 * 1024
-_FIRST_USER: Final = re.compile(rb"(\s*#[^\r\n]*[\r\n])*\s*user[ \t]", re.IGNORECASE)
+_SNIFFED_CHARS: Final = 64 * 1024
+_FIRST_USER: Final = re.compile(r"(\s*#.*\n)*\s*user[ \t]", re.IGNORECASE)
 # Matches the placeholders that envsubst, Kubernetes and Helm should have replaced.
 _PLACEHOLDER: Final = re.compile(
     rb"\$\{\w[^}]{0,99}\}|\$\([A-Z_]\w*\)|\{\{.{0,99}\}\}|[>#]\$[A-Z]+_[A-Z_]+\b"
@@ -98,17 +96,14 @@ def is_acl_file(path: Path) -> bool:
         return True
     if not path.is_file():
         return False
-    with path.open("rb") as file:
-        # Drop zero bytes to recognize a UTF-16 file too, which then gets a helpful error.
-        start = file.read(_SNIFFED_BYTES).replace(b"\0", b"")
-    return bool(_FIRST_USER.match(start.lstrip(BOM_UTF8 + b"\xfe\xff")))
+    with path.open(encoding="utf-8-sig", errors="replace") as file:
+        return bool(_FIRST_USER.match(file.read(_SNIFFED_CHARS)))
 
 
 def read_acl_file(path: Path, *, may_be_empty: bool = False) -> list[AclLine]:
     """The users of the file, in its order. Raises AclFileError."""
     try:
-        with path.open("rb") as file:
-            lines = _parse(file.read(ACL_FILE_BYTES_MAX + 1))
+        lines = _parse(read_byte_lines(path))
     except OSError as error:
         raise AclFileError(f"can't read {path}: {error.strerror}") from None
     except ValueError as error:
@@ -188,17 +183,11 @@ def is_default_without_password(user: User) -> bool:
     return user.name == DEFAULT_USER and has_no_login and may_change_users(user)
 
 
-def _parse(data: bytes) -> list[AclLine]:
-    """Parse the contents of an ACL file. Raises ValueError."""
-    if len(data) > ACL_FILE_BYTES_MAX:
-        raise ValueError(f"an ACL file may have {ACL_FILE_BYTES_MAX >> 20} MiB at most")
-    data = strip_bom(data)
-    if b"\0" in data:
-        raise ValueError("it has zero bytes, as UTF-16 does: save it as UTF-8")
+def _parse(lines: Iterable[bytes]) -> list[AclLine]:
+    """Parse the lines of an ACL file. Raises ValueError."""
     found: dict[str, AclLine] = {}
     errors = []
-    for number, raw in enumerate(data.splitlines(), 1):
-        text = raw.removeprefix(BOM_UTF8).strip()  # concatenated files have a BOM in the middle
+    for number, text in enumerate(lines, 1):
         if not text or text.startswith(b"#"):
             continue
         try:
@@ -249,7 +238,7 @@ def _check_characters(text: bytes) -> None:
     try:
         decoded = text.decode()
     except UnicodeDecodeError:
-        raise ValueError("it is not UTF-8: save the file as UTF-8") from None
+        raise ValueError(NOT_UTF8) from None
     for column, each in enumerate(decoded, 1):
         if not each.isprintable() and each != "\t" and unicodedata.category(each) != "Cn":
             raise ValueError(

@@ -40,7 +40,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.client.login import Login, parse_endpoints
-from kvstore.client.terminal_output import print_error, print_text
+from kvstore.client.terminal_output import escape_unencodable_output, print_error, print_text
 from kvstore.errors import KVError
 from kvstore.health.cluster_checks import ClusterStatus, able_voters
 from kvstore.manager.deadline import Deadline
@@ -283,6 +283,7 @@ def _parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one hook. Returns the exit status."""
+    escape_unencodable_output()
     args, env = _parse_arguments(argv), os.environ
     endpoints, login = parse_endpoints(env["KV_ENDPOINTS"], Login.from_environment())
     use_login(login)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import io
 import json
 import os
 import sys
@@ -102,9 +101,6 @@ def print_report_as_json(report: Mapping[str, Any]) -> None:
 
 def stdout_console() -> Console:
     """Return a console for stdout: as wide as the terminal, or 80 columns if it is redirected."""
-    if isinstance(sys.stdout, io.TextIOWrapper):
-        # Escape the characters that stdout's encoding lacks, instead of failing.
-        sys.stdout.reconfigure(errors="backslashreplace")
     return Console() if sys.stdout.isatty() else Console(width=80)
 
 

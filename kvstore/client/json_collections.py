@@ -18,11 +18,10 @@ from collections.abc import Callable, Iterable, Iterator
 from math import isfinite
 from typing import Final, TypeVar, cast
 
-from kvstore.client.lenient_json_parsers import (
+from kvstore.client.json_fields import (
     UNIX_MS_MIN,
     all_pairs,
     from_base64,
-    is_blank,
     parse_score,
     parse_unix_ms,
     parse_whole_number,
@@ -221,7 +220,7 @@ def _read_mapping(value: object, read: Callable[[object], T]) -> dict[bytes, T]:
 def _read_hash(value: object, expiries: object) -> RdbValue:
     pairs = _read_mapping(value, _read_bytes)
     try:
-        ends = {} if is_blank(expiries) else _read_mapping(expiries, _read_expiry)
+        ends = {} if expiries is None else _read_mapping(expiries, _read_expiry)
         if unknown := ends.keys() - pairs.keys():
             raise ValueError(f"{preview(_bytes_to_json(min(unknown)))} is not a field of the hash")
     except (TypeError, ValueError) as error:
@@ -232,7 +231,7 @@ def _read_hash(value: object, expiries: object) -> RdbValue:
 
 
 def _read_expiry(value: object) -> int:
-    return 0 if is_blank(value) or (type(value) is int and not value) else parse_unix_ms(value)
+    return 0 if value is None or (type(value) is int and not value) else parse_unix_ms(value)
 
 
 def _read_id(value: object) -> int:

@@ -14,12 +14,11 @@ import difflib
 import json
 import re
 from collections.abc import Callable
-from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, TypeVar
 
-from kvstore.client import json_collections, lenient_json_parsers
-from kvstore.client.lenient_json_parsers import all_pairs, is_blank, preview
+from kvstore.client import json_collections, json_fields
+from kvstore.client.json_fields import all_pairs, preview
 from kvstore.data.rdb.serialization import RdbValue
 from kvstore.errors import BadRequestError
 from kvstore.protocol.json_values import FloatWithSourceText, text_or_json_bytes
@@ -43,8 +42,7 @@ _OTHER_EXPIRY: Final = re.compile(
     r"(p?expir(e|es|y|ation)|p?ttl|timetolive|ex|px)"
     r"(at|in|on|after|time|date|timestamp)?(ms|millis|milliseconds|s|secs?|seconds)?"
 )
-# From this magnitude on, a float can't represent every integer, so it may have been rounded.
-_EXACT_FLOAT_LIMIT: Final = 2**53
+_ONE_OBJECT_PER_LINE: Final = "Write one whole object on each line, as `jq -c` does"
 _YEAR_10000_MS: Final = 253_402_300_800_000
 
 
@@ -66,7 +64,9 @@ def parse_entry(raw: bytes, key_field: str | None, now_ms: int) -> ParsedLine:
     """
     try:
         text = raw.decode("utf-8-sig").strip()
-        found = lenient_json_parsers.parse_line(text)
+        found = json_fields.parse_line(text)
+        if isinstance(found, list):
+            raise BadRequestError("an array: write one object on each line, as `jq -c '.[]'` does")
         if not isinstance(found, dict) or (key_field is not None and key_field not in found):
             raise BadRequestError(f"no object with {key_field or 'key and value'}")
         if key_field is None:
@@ -81,7 +81,9 @@ def parse_entry(raw: bytes, key_field: str | None, now_ms: int) -> ParsedLine:
             f"byte {error.start + 1} is not UTF-8: save the file as UTF-8"
         ) from None
     except json.JSONDecodeError as error:
-        raise BadRequestError(f"no JSON: {error.msg} (column {error.colno})") from None
+        raise BadRequestError(
+            f"no JSON: {error.msg} (column {error.colno}). {_ONE_OBJECT_PER_LINE}"
+        ) from None
     except (ValueError, RecursionError) as error:
         raise BadRequestError(f"no JSON: {error}") from None
 
@@ -93,9 +95,7 @@ def _parse_object(found: dict[str, Any], text: str, now_ms: int) -> ParsedLine:
         return ParsedLine(key, value, notes=frozenset(notes))
     fields, names = _extract_known_fields(found, notes)
     keys = {_parse_key(fields["key"])} if "key" in fields else set()
-    if (
-        binary_key := _optional_field(fields, "key_base64", lenient_json_parsers.from_base64)
-    ) is not None:
+    if (binary_key := _optional_field(fields, "key_base64", json_fields.from_base64)) is not None:
         keys.add(binary_key)
     kinds = [kind for kind in _TYPES if kind in fields]
     # Ignore value fields that are null. A file that was exported from a database table has a column
@@ -122,7 +122,7 @@ def _parse_object(found: dict[str, Any], text: str, now_ms: int) -> ParsedLine:
         content: RdbValue = _parse_value(fields[kind], text, names[kind], notes)
     else:
         content = _parse_exported_value(fields, kind)
-    database = _optional_field(fields, "database", lenient_json_parsers.parse_whole_number)
+    database = _optional_field(fields, "database", json_fields.parse_whole_number)
     return ParsedLine(
         keys.pop(), content, _expiry_ms(fields, now_ms, notes), database, frozenset(notes)
     )
@@ -181,7 +181,7 @@ def _ignored_field_note(name: str) -> str:
 def _optional_field(fields: dict[str, Any], name: str, parse: Callable[[object], T]) -> T | None:
     """The value of an optional field; None if it has none. Raises BadRequestError."""
     try:
-        return None if is_blank(fields.get(name)) else parse(fields[name])
+        return None if fields.get(name) is None else parse(fields[name])
     except ValueError as error:
         raise BadRequestError(f"{name}: {error}") from None
 
@@ -191,7 +191,7 @@ def _optional_field(fields: dict[str, Any], name: str, parse: Callable[[object],
 
 def _expiry_ms(fields: dict[str, Any], now_ms: int, notes: set[str]) -> int:
     """Return the Unix time in milliseconds at which the key expires, or 0 for never."""
-    expires_ms = _optional_field(fields, "expires_ms", lenient_json_parsers.parse_unix_ms) or 0
+    expires_ms = _optional_field(fields, "expires_ms", json_fields.parse_unix_ms) or 0
     if 0 < expires_ms <= now_ms:
         notes.add("Some keys have expired already. They are deleted at once.")
     if expires_ms >= _YEAR_10000_MS:
@@ -201,11 +201,11 @@ def _expiry_ms(fields: dict[str, Any], now_ms: int, notes: set[str]) -> int:
 
 def _check_type(fields: dict[str, Any], kind: str, notes: set[str]) -> None:
     """Raise BadRequestError if ``type`` or the field expiries contradict the value's type."""
-    if kind != "hash" and not is_blank(fields.get(json_collections.FIELD_EXPIRIES_FIELD)):
+    if kind != "hash" and fields.get(json_collections.FIELD_EXPIRIES_FIELD) is not None:
         raise BadRequestError(
             f"{json_collections.FIELD_EXPIRIES_FIELD} belongs to a hash, not to {kind}"
         )
-    if is_blank(fields.get("type")):
+    if fields.get("type") is None:
         return
     declared = str(fields["type"]).strip().lower().replace("zset", "sorted_set")
     if declared != "string" and declared not in json_collections.COLLECTION_KINDS:
@@ -223,19 +223,8 @@ def _check_type(fields: dict[str, Any], kind: str, notes: set[str]) -> None:
 
 def _parse_key(key: object) -> bytes:
     """The key as bytes. Raises BadRequestError or ValueError."""
-    if isinstance(key, float):
-        # Accept a JSON key such as 12.0 as the integer 12. NaN and Infinity raise ValueError here,
-        # and are then refused by the type check below.
-        with suppress(ValueError):
-            number = lenient_json_parsers.parse_number(key)
-            if abs(number) >= _EXACT_FLOAT_LIMIT:
-                raise BadRequestError(
-                    f"the key {preview(key)} may have been rounded: write it as text"
-                )
-            if number == int(number):
-                key = int(number)
     if isinstance(key, bool) or not isinstance(key, str | int):
-        raise BadRequestError(f"the key is neither text nor a whole number: {preview(key)}")
+        raise BadRequestError(f"the key is neither text nor an integer: {preview(key)}")
     return str(key).encode()
 
 
@@ -251,7 +240,7 @@ def _parse_exported_value(fields: dict[str, Any], kind: str) -> RdbValue:
     return (
         value.encode()
         if kind == "text"
-        else _optional_field(fields, kind, lenient_json_parsers.from_base64) or b""
+        else _optional_field(fields, kind, json_fields.from_base64) or b""
     )
 
 

@@ -32,8 +32,8 @@ from kvstore.client import KVStoreClient
 from kvstore.client.aof_detection import find_aof
 from kvstore.client.existing_keys import RepeatedKeys, digest_of, read_digests
 from kvstore.client.jsonl_record_parser import parse_entry
-from kvstore.client.load_input_decoding import LoadError as LoadError
-from kvstore.client.load_input_decoding import open_input
+from kvstore.client.load_input import LoadError as LoadError
+from kvstore.client.load_input import open_input, read_lines
 from kvstore.client.terminal_output import escaped_line, safe_console, safe_printer
 from kvstore.client.value_to_commands import Request, requests_to_set, without_replacing
 from kvstore.data.rdb import rdb_file_reader
@@ -162,7 +162,7 @@ def load(
         to_close.enter_context(_translate_rdb_errors(path, position))
         clients = {(client.database, False): client}
         noted: set[str] = set()
-        parsed = (_parse_json_line(line, key_field, client.database) for line in file)
+        parsed = (_parse_json_line(line, key_field, client.database) for line in read_lines(file))
         lines = _rdb_items(file, position) if is_dump else parsed
         for batch in _batches(_reject_if_database_missing(line, databases) for line in lines):
             there = batch[0].database or (client.database if is_dump else 0)
@@ -199,7 +199,7 @@ def _keys_of_file(path: Path, key_field: str | None, database: int) -> Iterator[
         is_dump = has_rdb_magic(file.read(len(MAGIC)))
         file.seek(0)
         if not is_dump:
-            for line in file:
+            for line in read_lines(file):
                 with suppress(BadRequestError):
                     entry = parse_entry(line, key_field, time.time_ns() // 1_000_000)
                     number = database if entry.database is None else entry.database

@@ -66,7 +66,6 @@ from kvstore.protocol.replies import (
 from kvstore.settings.address import Address
 from kvstore.system.private_files import make_private, open_to_append
 from kvstore.text import manual_links
-from raft.util.text_file import strip_bom
 
 WAIT_NOTICE_DELAY_S: Final = 1.0  # after this long, the prompt says that it is still waiting
 _NEEDS_CONFIRMATION: Final = frozenset(("FLUSHALL", "FLUSHDB"))
@@ -357,38 +356,32 @@ _REST_OF_TOKEN: Final = re.compile(r"\S*\s*")
 # Matches one token. Its groups match only if the token is quoted.
 _TOKEN: Final = re.compile(PROMPT_ARG.pattern.decode(), re.DOTALL)
 _JSON: Final = json.JSONDecoder()
+# Matches a zero byte, as UTF-16 has, or a surrogate, which stands for a byte that did not decode.
+_NOT_UTF8: Final = re.compile(r"[\x00\ud800-\udfff]")
 
 
 def lines_from_file(file: Iterable[str]) -> Iterator[str]:
-    """Yield the lines of a file of commands. A bare CR ends a line only in a file without any LF.
+    """Yield the lines of a file of commands. CR ends a line only in a file without any LF.
 
-    In other files a CR may be part of a value, and the text after it must not run as a command.
+    In other files a CR may come from a value, and the text after it must not run as a command. So
+    ``parse_line`` refuses such a line.
     """
     for number, line in enumerate(file):
-        is_whole_file = number == 0 and not line.endswith("\n")
-        if is_whole_file and (line.endswith("\r") or _find_command_after_cr(line)):
-            yield from line.split("\r")
-        else:
-            yield line
-
-
-def _find_command_after_cr(line: str) -> str:
-    """Return the first name of a command that follows a CR inside the line, or else ""."""
-    words = map(str.upper, re.findall(r"\r[ \t]*([A-Za-z_]+)(?!\S)", line.strip()))
-    return next((word for word in words if word in COMMANDS), "")
+        yield from [line] if number or line.endswith("\n") else line.split("\r")
 
 
 def parse_line(line: str) -> list[bytes]:
     """The request in a line; empty for a blank line. Raises BadRequestError."""
-    data = line.strip().encode("utf-8", "surrogateescape")
-    try:
-        data = strip_bom(data)  # Files that were joined may have one in any line.
-    except ValueError as error:
-        raise BadRequestError(str(error)) from None
-    if name := _find_command_after_cr(line):
+    if _NOT_UTF8.search(line):
         raise BadRequestError(
-            f"this line has a bare CR before {name}. If that is a new command, save the file with "
-            "LF or CRLF line ends. If it is data, write the CR as \\r in double quotes"
+            "this line is not UTF-8: save the input as UTF-8. Write other bytes in double quotes, "
+            'as in "\\xff"'
+        )
+    data = line.strip().encode()
+    if b"\r" in data:
+        raise BadRequestError(
+            "this line has a bare CR. If a new command follows it, save the file with LF or CRLF "
+            "line ends. If it is data, write the CR as \\r in double quotes"
         )
     # ``split_line`` rejects a line that looks like an HTTP request, such as "GET / HTTP/1.1". The
     # leading space bypasses that check.

@@ -43,6 +43,12 @@ def _json_escape(found: re.Match[str]) -> str:
     return json.dumps(found[0])[1:-1]
 
 
+def escape_unencodable_output() -> None:
+    """Let stdout escape the characters that its encoding lacks, as stderr does, and not fail."""
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="backslashreplace")
+
+
 def print_text(text: str) -> None:
     """Print escaped text on standard output."""
     _print(text, sys.stdout)
@@ -55,8 +61,7 @@ def print_error(text: str) -> None:
 
 def _print(text: str, stream: TextIO | None) -> None:
     if stream is not None:
-        encoding = stream.encoding or "utf-8"  # the encoding may lack some characters
-        stream.write(escaped(text).encode(encoding, "backslashreplace").decode(encoding) + "\n")
+        stream.write(escaped(text) + "\n")
         stream.flush()
 
 

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Final
 
 from raft.storage.disk import sync_directory, write_new_file
-from raft.util.text_file import strip_bom
+from raft.util.text_file import NOT_UTF8
 
 log = logging.getLogger(__name__)
 
@@ -145,12 +145,15 @@ def parse_secrets(content: bytes) -> tuple[bytes, ...]:
 
     The node authenticates itself with the first secret, and accepts any of them from others.
     """
-    found = tuple(filter(None, map(bytes.strip, strip_bom(content).splitlines())))
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        raise ValueError(NOT_UTF8)
+    lines = content.removeprefix(codecs.BOM_UTF8).splitlines()
+    found = tuple(filter(None, map(bytes.strip, lines)))
     if not found or min(map(len, found)) < SECRET_CHARS_MIN:
         raise ValueError(f"a secret needs at least {SECRET_CHARS_MIN} characters")
-    # Older nodes treat a byte order mark (BOM) at the start of the file as part of the secret. So
-    # accept the file's first line both with and without a BOM. Old and new nodes then work
-    # together, even if only some of their files have a BOM.
+    # A secret is bytes and is never decoded, so a node signs with the byte order mark (BOM) if its
+    # file has one. Nodes of level 11 expect that. Accept the first secret both with and without a
+    # BOM, so that nodes work together even if only some of their files have one.
     marked = codecs.BOM_UTF8 + found[0]
     return (marked, *found) if content.startswith(codecs.BOM_UTF8) else (*found, marked)
 

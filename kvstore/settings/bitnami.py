@@ -30,6 +30,7 @@ from kvstore.settings.config import ConfigError, Mistake
 from kvstore.settings.passwords import why_unreadable
 from kvstore.settings.redis_conf import Directive, read_file
 from raft.storage.wal_format import IDENTITY_NAME
+from raft.util.text_file import NOT_UTF8
 
 ROOT = Path("/")
 PRODUCTS: Final = ("REDIS", "VALKEY", "KEYDB")
@@ -70,10 +71,15 @@ def variable(environ: Mapping[str, str], suffix: str) -> tuple[str, str]:
     for name in (f"{product}_{suffix}" for product in PRODUCTS):
         if path := environ.get(f"{name}_FILE"):
             try:
-                return name, os.fsdecode(Path(path).read_bytes()).strip()
+                data = Path(path).read_bytes()
             except OSError as error:
                 why = why_unreadable(Path(path), error)
                 raise ConfigError(f"{name}_FILE: can't read {path}: {why}") from None
+            if b"\0" in data:
+                raise ConfigError(f"{name}_FILE: can't read {path}: {NOT_UTF8}")
+            # As in Bitnami's image, the value is the file's bytes. So a byte order mark is a part
+            # of the password that clients send.
+            return name, os.fsdecode(data).strip()
         if value := environ.get(name):
             return name, value
     return "", ""

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import argparse
 import difflib
-import json
 import os
 import re
 import shlex
@@ -54,7 +53,6 @@ from kvstore.settings.redis_conf import Directive
 from kvstore.settings.redis_data_files import RedisDataFiles, saves_in_data_dir
 from kvstore.settings.redis_directives import is_directive, is_redis_conf, translate
 from kvstore.settings.rows import Setting
-from kvstore.settings.toml_errors import explain_syntax_error
 from kvstore.settings.validation import check_setting_conflicts, is_local_address
 from kvstore.settings.value_types import COMMAND
 from kvstore.text.manual_links import MANUAL, HelpFormatter
@@ -475,14 +473,10 @@ _TYPE_NAMES: Final[Mapping[type, str]] = {
 
 def _from_file(path: Path) -> dict[str, RawValue]:
     try:
-        text = read_text(path)
-        document: Mapping[str, object] = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        why = explain_syntax_error(text, error, _advise_toml_line)
-        raise ConfigError(f"--config: {path} is not a TOML file: {why}") from error
+        document: Mapping[str, object] = tomllib.loads(read_text(path))
     except OSError as error:
         raise ConfigError(f"--config: cannot read {path}: {error.strerror}") from error
-    except (ValueError, RecursionError) as error:  # not UTF-8, or nested too deeply
+    except (ValueError, RecursionError) as error:  # bad syntax, not UTF-8, or nested too deeply
         raise ConfigError(f"--config: {path} is not a TOML file: {error}") from error
     known_settings = {setting.name: setting for setting in SETTINGS if setting.name != "config"}
     found: dict[str, RawValue] = {}
@@ -498,28 +492,6 @@ def _from_file(path: Path) -> dict[str, RawValue]:
             _toml_text(known_settings[name], value, f"{path}: {key}"), f"{path}: {key}"
         )
     return found
-
-
-def _advise_toml_line(key: str, text: str) -> str:
-    """Return advice on how to write this setting in TOML. It never repeats a possible secret."""
-    known_settings = {setting.name: setting for setting in SETTINGS}
-    setting = known_settings.get(key.replace("_", "-"))
-    if setting is None:
-        return f"Also, {key!r} is no setting{_did_you_mean(key, known_settings)}"
-    if setting.type is COMMAND:
-        return f'Write: {key} = ["program", "argument"]'
-    parse, types = setting.type.parse, setting.type.toml_types
-    if list in types and text.startswith("[") and text.endswith("]"):
-        text = text[1:-1].replace(" ", "")
-    advice = "Write"
-    try:
-        value = parse(text)
-    except ValueError as error:
-        advice, text = f"For {key}, {error}", setting.default
-        if not text:
-            return advice + ", in quotes" * (str in types)
-        advice, value = f"{advice}. The default is written", parse(text)
-    return f"{advice}: {key} = {json.dumps(text if str in types else value, ensure_ascii=False)}"
 
 
 def _toml_text(setting: Setting, value: object, origin: str) -> str:

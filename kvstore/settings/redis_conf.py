@@ -1,6 +1,6 @@
 """Reads Redis' directives from a ``redis.conf``, or from the arguments of ``redis-server``.
 
-Rule 1: words, quotes and escapes are read as Redis reads them.
+Rule 1: words, quotes and escapes are read as Redis reads them. So are bytes that are not UTF-8.
 Rule 2: an error names the line, but never repeats it: it may hold a password.
 
 ``kvstore/settings/redis_directives.py`` says what the directives mean here.
@@ -12,7 +12,6 @@ import glob
 import os
 import re
 import tempfile
-from codecs import BOM_UTF8
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -22,13 +21,12 @@ from kvstore.protocol.inline import HangUpError, inline_arguments
 from kvstore.settings.config import MEMORY_DIR, SETTINGS, ConfigError
 from kvstore.settings.noop_redis_settings import DIRECTIVE_ALIASES
 from kvstore.settings.passwords import why_unreadable
-from raft.util.text_file import strip_bom
+from raft.util.text_file import FILE_BYTES_MAX, read_byte_lines
 
-CONF_FILE_BYTES_MAX: Final = 16 * 1024**2
 INCLUDE_DEPTH_MAX: Final = 16
 # How much of a file to read to see whether it is a redis.conf. Redis' sample file has 100 KB of
 # comments.
-_SNIFFED_BYTES: Final = 256 * 1024
+_SNIFFED_CHARS: Final = 256 * 1024
 _DIRECTIVE: Final = re.compile(r"([A-Za-z][\w-]*)\s+[^\s=]")
 # The flags that need no value. After any other flag, the next argument is taken as its value, even
 # if it begins with "--".
@@ -56,14 +54,13 @@ def leading_directives(path: Path) -> Iterator[str]:
     try:
         if not path.is_file():  # a pipe can be read only once
             return
-        with path.open("rb") as file:
-            # Drop zero bytes to recognize a UTF-16 file too, which then gets a helpful error.
-            start = file.read(_SNIFFED_BYTES).replace(b"\0", b"")
+        with path.open(encoding="utf-8-sig", errors="replace") as file:
+            start = file.read(_SNIFFED_CHARS)
     except OSError:
         return
-    for line in map(bytes.strip, start.lstrip(BOM_UTF8 + b"\xfe\xff").splitlines()):
-        if line and not line.startswith(b"#"):
-            if not (match := _DIRECTIVE.match(os.fsdecode(line))):
+    for line in map(str.strip, start.split("\n")):
+        if line and not line.startswith("#"):
+            if not (match := _DIRECTIVE.match(line)):
                 return
             yield match[1].lower()
 
@@ -76,7 +73,7 @@ def kept_stdin() -> Path:
     """
     with tempfile.TemporaryFile(dir=MEMORY_DIR if os.access(MEMORY_DIR, os.W_OK) else None) as copy:
         with open(0, "rb", closefd=False) as stdin:
-            copy.write(stdin.read(CONF_FILE_BYTES_MAX + 1))
+            copy.write(stdin.read(FILE_BYTES_MAX + 1))
         copy.seek(0)
         os.dup2(copy.fileno(), 0)
     return Path("/dev/fd/0")
@@ -89,17 +86,11 @@ def read_file(path: Path, name: str = "") -> list[Directive]:
     """
     name = name or str(path)
     try:
-        with path.open("rb") as file:
-            data = strip_bom(file.read(CONF_FILE_BYTES_MAX))
-            if file.read(1):
-                raise ValueError(f"it has more than {CONF_FILE_BYTES_MAX >> 20} MiB")
-        if b"\0" in data:
-            raise ValueError("it has zero bytes, as UTF-16 does: save it as UTF-8")
+        lines = read_byte_lines(path)
     except OSError as error:
         raise ConfigError(f"can't read {path}: {why_unreadable(path, error)}") from None
     except ValueError as error:
         raise ConfigError(f"{name}: {error}") from None
-    lines = (line.removeprefix(BOM_UTF8).strip() for line in data.splitlines())
     return [
         _parse_line(line, f"{name}: line {number}")
         for number, line in enumerate(lines, 1)

@@ -40,7 +40,6 @@ from typing import Final
 
 from kvstore.access.access_control import open_users_warning
 from kvstore.access.acl_file import (
-    ACL_FILE_BYTES_MAX,
     AclFileError,
     has_administrator,
     is_default_without_password,
@@ -57,6 +56,7 @@ from kvstore.state.system_keys import FILE_USER, OLD_DEFAULT_USER, PEER_AUTH_REQ
 from kvstore.version import PASSWORD_SOURCES_LEVEL, USERS_LEVEL
 from raft.core.errors import RaftError
 from raft.status import AlarmKind
+from raft.util.text_file import FILE_BYTES_MAX
 
 log = logging.getLogger(__name__)
 
@@ -246,7 +246,7 @@ class UserFiles:
             return None
         try:
             with self._settings.acl_file.open("rb") as file:
-                return file.read(ACL_FILE_BYTES_MAX + 1)
+                return file.read(FILE_BYTES_MAX + 1)
         except OSError as error:
             return error.errno
 

@@ -29,7 +29,6 @@ from typing import Any, Final
 
 from raft.util.clock import RealDeadline
 from raft.util.libc import DONT_WAIT, send_without_blocking
-from raft.util.text_file import strip_bom
 
 RENEWAL_FRACTION: Final = 0.1  # warn when less than this of a certificate's lifetime is left
 # Warnings about a CA certificate's expiry begin at most this long in advance. A CA may last
@@ -398,7 +397,7 @@ class Certificates:
         files = self._files
         try:
             paths = filter(None, (files.certificate, files.key, files.authority))
-            contents = [_read_pem_file(Path(path)) for path in paths]
+            contents = [Path(path).read_bytes() for path in paths]
             if contents != self._contents:
                 self._contexts = {kind: self._build_context(*kind) for kind in _KINDS}
                 self._authorities = self._read_authorities()
@@ -470,7 +469,7 @@ def load_authority(context: ssl.SSLContext, path: Path) -> None:
 def _missing_pem_block(path: Path, label: str) -> str:
     """Why a file has no PEM block with this label; "" if it has one."""
     try:
-        content = _read_pem_file(Path(path))
+        content = Path(path).read_bytes()
     except OSError as error:
         return f"{path} can't be read ({error.strerror})"
     if re.search(rf"-----BEGIN [A-Z ]*{label}-----".encode(), content):
@@ -479,7 +478,10 @@ def _missing_pem_block(path: Path, label: str) -> str:
     if not content.strip():
         hint = ": it is empty"
     elif b"-----BEGIN " not in content:
-        hint = ": it is not in PEM format. Convert DER or PKCS#12 with openssl"
+        hint = (
+            ": it is not in PEM format, or not UTF-8. Convert DER or PKCS#12 with openssl. If it is "
+            "text, save it as UTF-8"
+        )
     return f"{path} holds no {label.lower()}{hint}"
 
 
@@ -491,7 +493,9 @@ def _describe_ssl_error(error: OSError) -> str:
     reason = getattr(error, "reason", None) or ""
     if reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
         return "the key belongs to another certificate"
-    return reason.lower().replace("_", " ") or "a PEM block is damaged or cut off"
+    return reason.lower().replace("_", " ") or (
+        "a PEM block is damaged or cut off, or its lines don't end with LF or CRLF"
+    )
 
 
 def _expiry_s(certificate: Mapping[str, Any]) -> float:
@@ -500,11 +504,3 @@ def _expiry_s(certificate: Mapping[str, Any]) -> float:
 
 def _lifetime_s(certificate: Mapping[str, Any]) -> float:
     return _expiry_s(certificate) - ssl.cert_time_to_seconds(certificate["notBefore"])
-
-
-def _read_pem_file(path: Path) -> bytes:
-    """The text of a file. Raises OSError or CertificateError."""
-    try:
-        return strip_bom(path.read_bytes())
-    except ValueError as error:
-        raise CertificateError(f"{path} can't be used: {error}") from error

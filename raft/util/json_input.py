@@ -22,7 +22,7 @@ def parse_json(
 ) -> Any:
     """The value that ``data`` holds. Raises ValueError if it is no JSON, or nested too deep."""
     if isinstance(data, bytes):
-        data = data.decode(json.detect_encoding(data), "surrogatepass")
+        data = data.decode("utf-8-sig", "surrogatepass")
     if _is_too_deep(data, depth_max):
         raise ValueError(f"nested more than {depth_max} deep")
     try:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 from pathlib import Path
 
 import pytest
@@ -36,7 +35,6 @@ def path(tmp_path: Path) -> Path:
         FILE,
         FILE.rstrip(),
         f"\ufeff{FILE}",
-        FILE.replace("\nuser", "\n\ufeffuser"),
         FILE.replace("\n", "\r\n"),
         FILE.replace("\n", "\r"),
         FILE.replace("\n", " \n\n    "),
@@ -109,22 +107,11 @@ def test_acl_file_error_lists_only_the_first_ten_bad_lines(path: Path) -> None:
         read_acl_file(path)
 
 
-@pytest.mark.parametrize(
-    ("data", "message"),
-    [
-        (FILE.encode("utf-16"), "UTF-16"),
-        (codecs.BOM_UTF16_BE + FILE.encode("utf-16-be"), "UTF-16"),
-        (FILE.encode("utf-16-le"), "UTF-16"),
-    ],
-    ids=["little", "big", "bare"],
-)
-def test_acl_file_in_utf_16_is_recognised_and_refused(
-    path: Path, data: bytes, message: str
-) -> None:
-    path.write_bytes(data)
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "latin-1"])
+def test_acl_file_that_is_not_utf8_is_refused(path: Path, encoding: str) -> None:
+    path.write_text("user ann on >café\n", encoding=encoding)
 
-    assert is_acl_file(path)
-    with pytest.raises(AclFileError, match=message):
+    with pytest.raises(AclFileError, match=f"{path}: .*not UTF-8: save it as UTF-8"):
         read_acl_file(path)
 
 

@@ -321,7 +321,9 @@ def test_prompt_shows_each_reply_with_its_node_and_latency(
     ("data", "shown"),
     [
         (b"ECHO \xff\nECHO b\n", '"b"'),
-        ("\ufeffECHO c\n".encode("utf-16-le"), "it is UTF-16: save it as UTF-8"),
+        (b"ECHO \xff\n", "not UTF-8"),
+        ("ECHO c\n".encode("utf-16-le"), "not UTF-8"),
+        ("\ufeffECHO c\n".encode("utf-16-le"), "not UTF-8"),
     ],
 )
 def test_cli_handles_piped_input_that_is_not_valid_utf_8(
@@ -340,12 +342,11 @@ def test_cli_handles_piped_input_that_is_not_valid_utf_8(
         (b"SET k a\rSET k b\r", [b"a", b"b"], ""),
         (b"SET k a\r\rset k b", [b"a", b"b"], ""),
         (b"SET k a\r\nSET k b\n", [b"a", b"b"], ""),
-        (b"SET k a\n\xef\xbb\xbfSET k b\n", [b"a", b"b"], ""),
-        (b"SET k a\rb\n", [b"a\rb"], ""),
-        (b"SET k a\rb", [b"a\rb"], ""),
+        (b"\xef\xbb\xbfSET k a\n", [b"a"], ""),
+        (b"SET k a\rb\n", [], "a bare CR"),
         (b'SET k "a\\rFLUSHALL"\n', [b"a\rFLUSHALL"], ""),
-        (b"SET k a\rSET k b\n", [], "a bare CR before SET"),
-        (b"SET k a\nSET k b\rFLUSHALL", [b"a"], "a bare CR before FLUSHALL"),
+        (b"SET k a\rSET k b\n", [], "a bare CR"),
+        (b"SET k a\nSET k b\rFLUSHALL", [b"a"], "a bare CR"),
     ],
 )
 def test_piped_commands_run_with_any_line_ends_or_get_an_error(
@@ -559,7 +560,6 @@ def test_help_command_explains_that_an_unsupported_command_is_unavailable(name: 
         ("get k\n", ["get", "k"]),
         ('DEL "two words" c', ["DEL", "two words", "c"]),
         ("*3 x", ["*3", "x"]),
-        ("GET \udcff", ["GET", "\udcff"]),
         ("GET don't", ["GET", "don't"]),
         ("MSET 'a b' 'c d' e f", ["MSET", "a b", "c d", "e", "f"]),
         ("CAS k 7 to GET", ["CAS", "k", "7", "to GET"]),
@@ -808,8 +808,8 @@ def test_file_import_warns_once_about_each_field_that_it_ignores(cluster, load) 
     output = load(
         {"key": "a", "value": "x", "text": "y", "version": 5},
         {"key": "b", "value": 1, "base64": "eA==", "version": 5},
-        {"key": "c", "value": [1], "database": "", "expires_ms": None},
-        {"key": 4, "value": "x", "expires_ms": "4e12"},
+        {"key": "c", "value": [1], "database": None, "expires_ms": None},
+        {"key": 4, "value": "x", "expires_ms": 4e12},
     )
 
     assert [value(cluster, key) for key in "abc4"] == ["x", 1, [1], "x"]
@@ -843,10 +843,8 @@ def test_file_import_rejects_a_line_with_an_invalid_field(
         (b"REDIS0010" + bytes(100), "is a dump of Redis, but it is cut off"),
         (b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n", "is a log of Redis: import from the running Redis"),
         ('{"key": "a", "value": 1}\n'.encode("utf-16")[:-1], "save it as UTF-8"),
-        (gzip.compress(b'{"key": "a", "value": 1}\n', mtime=0)[:-9], "can't be decompressed"),
-        (gzip.compress(b"SQLite format 3\0", mtime=0), "is a backup"),
-        (b"PK\x03\x04", "is a zip file: unpack it"),
-        (b'[\n{"key": "a", "value": 1},\n{"key": ', "JSON array, but at line 3 it is cut off"),
+        ('{"key": "a", "value": 1}\n'.encode("utf-16-be"), "is not UTF-8"),
+        (gzip.compress(b'{"key": "a", "value": 1}\n', mtime=0), "unpack it first"),
     ],
 )
 def test_file_import_explains_what_to_do_with_an_unsupported_format(
@@ -868,13 +866,6 @@ LINES = "".join(json.dumps(each, ensure_ascii=False) + "\n" for each in OBJECTS)
 SAVED = {
     "BOM and CRLF": ("\ufeff\n" + LINES).replace("\n", "\r\n").encode(),
     "CR": LINES.replace("\n", "\r").encode(),
-    "UTF-16": LINES.encode("utf-16"),
-    "UTF-16 without BOM": LINES.encode("utf-16-be"),
-    "gzip": gzip.compress(LINES.encode()),
-    "commas": LINES.replace("\n", ",\n").encode(),
-    "array": json.dumps(OBJECTS).encode(),
-    "indented objects": "\n".join(json.dumps(each, indent=2) for each in OBJECTS).encode(),
-    "all of it": gzip.compress(json.dumps(OBJECTS, indent=2).encode("utf-16")),
 }
 
 
@@ -889,6 +880,11 @@ def test_file_import_stores_the_same_data_from_every_variant_of_a_json_file(
 
     assert [value(cluster, key) for key in "ab"] == [each["value"] for each in OBJECTS]
     assert [*tmp_path.iterdir()] == [file]
+
+
+def test_file_import_says_how_to_convert_a_json_array(cluster, load) -> None:
+    assert "an array: write one object on each line" in load(json.dumps(OBJECTS), exit_status=1)
+    assert len(cluster.store) == 0
 
 
 @pytest.mark.parametrize("first", ["{", "[1]", '{"key": "a', "key,value"])

@@ -28,11 +28,10 @@ def parse(fields: str) -> ParsedLine:
 @pytest.mark.parametrize(
     ("fields", "expires_ms", "database"),
     [
-        ('"expires_ms": "4000000000000", "database": "2"', LATER_MS, 2),
+        ('"expires_ms": 4000000000000, "database": 2', LATER_MS, 2),
         ('"expires_ms": 4e12, "database": 2.0', LATER_MS, 2),
-        ('"expires_ms": " 4E+12 ", "database": "2.0"', LATER_MS, 2),
         ('"expires_ms": 4000000000000.75, "database": 0', LATER_MS, 0),
-        ('"expires_ms": null, "database": ""', 0, None),
+        ('"expires_ms": null, "database": null', 0, None),
         ('"expiresMs": 4000000000000, "Database": 2', LATER_MS, 2),
         ('"ttl": 60, "db": 2', 0, None),  # ignored: these fields may be the user's own data
     ],
@@ -53,9 +52,9 @@ def test_jsonl_import_accepts_several_formats_for_expiry_and_database(
         ('"expires_ms": true', "expires_ms: true is not a number"),
         ('"expires_ms": NaN', "is not a number"),
         ('"expires_ms": -1', "For no expiry write null"),
-        ('"expires_ms": "4000000000"', "looks like seconds"),
+        ('"expires_ms": 4000000000', "looks like seconds"),
         ('"expires_ms": 1e30', "too large"),
-        ('"database": "2.000"', "ambiguous"),
+        ('"database": "2.000"', "write a number without quotes"),
         ('"database": "sales"', 'database: "sales" is not a number'),
         ('"database": false', "false is not a number"),
         ('"database": 2.5', "2.5 is not a whole number"),
@@ -80,19 +79,19 @@ def test_jsonl_import_explains_why_it_rejects_an_invalid_or_ambiguous_field(
     ("fields", "content"),
     [
         ('"Value": {"a": 1.10}, "type": "string"', b'{"a": 1.10}'),
-        ('"base64": "-_\\n8"', b"\xfb\xff"),
+        ('"base64": "+/8="', b"\xfb\xff"),
         ('"text": null, "list": [1.10, 1e400]', ListValue([b"1.10", b"1e400"])),
         (
-            '"type": "zset", "sortedSet": {"a": "1.500", "b": "-inf"}',
+            '"type": "zset", "sortedSet": {"a": 1.500, "b": "-inf"}',
             SortedSetValue([(b"a", 1.5), (b"b", float("-inf"))]),
         ),
         (
-            '"hash": {"a": 1, "b": 2}, "fields_expire_ms": {"a": "4e12", "b": null}',
+            '"hash": {"a": 1, "b": 2}, "fields_expire_ms": {"a": 4e12, "b": null}',
             ExpiringHashValue([(b"a", b"1", LATER_MS), (b"b", b"2", 0)]),
         ),
         ('"hash": {"a": 1}, "fields_expire_ms": null', HashValue([(b"a", b"1")])),
         (
-            '"stream": {"entries": [{"id": "0-1", "fields": {"a": 1, "a": 2}}], "entries_added": "7"}',
+            '"stream": {"entries": [{"id": "0-1", "fields": {"a": 1, "a": 2}}], "entries_added": 7}',
             StreamValue([(1, [b"a", b"1", b"a", b"2"])], 1, 0, 7, []),
         ),
     ],
@@ -109,6 +108,7 @@ def test_jsonl_import_accepts_any_unambiguous_form_of_a_value(fields: str, conte
         ('"vaule": 1', 'it has "key", "vaule"'),
         ('"value": 1, "value": 2', "value comes twice"),
         ('"text": "a", "base64": "eA=="', "both text and base64"),
+        ('"base64": "-_8"', "is not base64"),
         ('"list": [1], "set": [1]', "both list and set"),
         ('"list": [{"base64": "eA==", "text": "y"}]', '"text" is not one of base64'),
         ('"hash": {"a": 1, "a": 2}', '"a" comes twice'),
@@ -166,7 +166,7 @@ def test_jsonl_import_rejects_invalid_utf8_and_a_duplicate_key_field() -> None:
 
 
 def test_jsonl_import_creates_the_missing_consumer_of_a_pending_stream_entry() -> None:
-    pending = '{"id": "1-1", "consumer": "c", "delivered_ms": "5", "deliveries": 1.0}'
+    pending = '{"id": "1-1", "consumer": "c", "delivered_ms": 5, "deliveries": 1.0}'
     group = f'{{"name": "g", "last_id": "1-1", "pending": [{pending}]}}'
 
     stream = parse(f'"stream": {{"entries": [], "groups": [{group}]}}').content
@@ -193,13 +193,7 @@ def test_jsonl_import_accepts_zero_and_the_empty_string_as_values() -> None:
 
 
 @pytest.mark.parametrize("key_field", [None, "key"])
-def test_jsonl_import_accepts_a_float_key_only_if_it_is_an_exact_integer(
-    key_field: str | None,
-) -> None:
-    def key_of(number: str) -> bytes:
-        return parse_entry(f'{{"key": {number}, "value": 1}}'.encode(), key_field, NOW_MS).key
-
-    assert [*map(key_of, ("1001.0", "1e3", "-2.0"))] == [b"1001", b"1000", b"-2"]
-    for number in ("1.5", "1.00000000000000000001", "9007199254740993.0", "1e30", "1e999", "NaN"):
-        with pytest.raises(BadRequestError):
-            key_of(number)
+@pytest.mark.parametrize("number", ["1001.0", "1e3", "1.5"])
+def test_jsonl_import_rejects_a_float_as_a_key(key_field: str | None, number: str) -> None:
+    with pytest.raises(BadRequestError, match="neither text nor an integer"):
+        parse_entry(f'{{"key": {number}, "value": 1}}'.encode(), key_field, NOW_MS)

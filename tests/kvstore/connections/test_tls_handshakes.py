@@ -87,7 +87,7 @@ def test_handshake_and_login_do_no_blocking_work(server, files, speaks_tls, monk
         server.service.certificates = None
     with monkeypatch.context() as patch, dial(server) as plain:
         patch.setattr(ClientThread, "submit", slow.append)
-        patch.setattr(tls, "_read_pem_file", slow.append)
+        patch.setattr(Certificates, "_refresh", slow.append)
         patch.setattr(PromptNode, "status", slow.append)
         with context.wrap_socket(plain) if speaks_tls else plain as sock:
             assert ask(sock, "ONCE PROXY").endswith(b":0\r\n:1\r\n:600\r\n:0\r\n")

@@ -131,7 +131,7 @@ def test_cluster_secret_change_is_detected_despite_the_same_mtime_and_size(
 def test_secret_file_with_a_byte_order_mark_matches_the_plain_file(
     tmp_path: Path,
 ) -> None:
-    """Older versions kept the byte order mark in the secret, so both forms must be accepted."""
+    """A node signs with the byte order mark, as one of level 11 does, and accepts both forms."""
     plain, marked, other = (tmp_path / name for name in ("plain", "marked", "other"))
     plain.write_bytes(b"the first secret of all\n")
     marked.write_bytes(b"\xef\xbb\xbfthe first secret of all \r\n")

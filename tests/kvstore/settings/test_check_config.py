@@ -28,9 +28,9 @@ from raft.transport.sockets import listen
         ('backup-every = "1h"', ""),
         (
             'backup-every = "1h"\n\nbackup-every = "2h"\n',
-            "backup-every is set twice, in lines 1 and 3",
+            "Cannot overwrite a value (at line 3",
         ),
-        ('host = "a\nport = 1\n', "in the value of host"),
+        ('host = "a\nport = 1\n', "(at line 1, column 10)"),
         (f'acl-file = "{__file__}"', "line 1"),
         ('backup-every = "1h"\nbackup-command = ["no-such-program"]', "--backup-command: its"),
         (f'backup-every = "1h"\nbackup-to = "{__file__}/a"', "--backup-to: "),

@@ -263,9 +263,10 @@ def test_config_file_must_be_encoded_as_utf8(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "kv.toml"
-    path.write_bytes(b"\xef\xbb\xbfport = 1001 \r\n")
-    assert parse_settings([f"--config={path}"], {}).port == 1001
-    for encoding in ("utf-16", "latin-1"):
+    for end in (b"\r\n", b"\r"):
+        path.write_bytes(b"\xef\xbb\xbf# first" + end + b"port = 1001 " + end)
+        assert parse_settings([f"--config={path}"], {}).port == 1001
+    for encoding in ("utf-16", "utf-16-le", "latin-1"):
         path.write_text("port = 1001 # für alle", encoding=encoding)
         assert "save it as UTF-8" in refusal(f"--config={path}")
 
@@ -322,46 +323,12 @@ def test_config_file_error_names_the_file_the_key_and_the_fix(toml, text, expect
     assert expected in message
 
 
-@pytest.mark.parametrize(
-    ("line", "cause", "remedy"),
-    [
-        (
-            'max-memory =\u00a0"2gb"',
-            "column 13 has an invisible character (U+00A0",
-            "space instead",
-        ),
-        ("\u200bport = 1", "ZERO WIDTH SPACE", "remove it"),
-        ("port = 1 # \x1b[0m", "invisible character (U+001B)", "remove it"),
-        ("max-memory = \u201c2gb\u201d", "typographic quote", 'plain " instead'),
-        ('max-memory = "2gb\u201d', "column 18 has a typographic quote", 'plain " instead'),
-        ("max\u2013memory = 1", "typographic dash", "plain - instead"),
-        ("max-memory = 2gb # it\u2019s\u00a0much", "without quotes", 'max-memory = "2gb"'),
-        ("election-timeout = 5s", "expected MIN-MAX", 'election-timeout = "5.0-8.0"'),
-        ("heartbeat-interval = 1s", "expected seconds", "heartbeat-interval = 2.0"),
-        ("host = 10.0.0.1", "without quotes", 'host = "10.0.0.1"'),
-        ("join = [a:1, b:2]", "without quotes", 'join = "a:1,b:2"'),
-        ("primary = yes", "without quotes", "primary = true"),
-        ("port 7000", "expected =", "port = 7000"),
-        ('max_memory: "2gb"', "expected =", 'max_memory = "2gb"'),
-        ("maxmemory 2gb", "is no setting", "did you mean 'max-memory'?"),
-        ("backup-command = upload s3cret", "without quotes", '["program", "argument"]'),
-        ("requirepass s3cret", "expected =", "did you mean 'password-file'?"),
-    ],
-)
-@pytest.mark.parametrize("end", ["", "\r\n"])
-def test_toml_syntax_error_names_the_line_the_cause_and_the_fix(toml, line, cause, remedy, end):
-    message = refusal(toml(f"# \u201cfine\u201d\u00a0here\n{line}{end}"))
+@pytest.mark.parametrize("line", ["backup-command = upload s3cret", "requirepass s3cret"])
+def test_toml_syntax_error_names_the_line_but_not_its_value(toml, line):
+    message = refusal(toml(f"# first\n{line}\n"))
 
-    assert "line 2" in message
-    assert cause in message
-    assert message.endswith(remedy)
+    assert "at line 2" in message
     assert "s3cret" not in message
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("setting", SETTINGS, ids=lambda setting: setting.name)
-def test_error_for_an_unquoted_toml_value_mentions_the_missing_quotes(toml, setting):
-    assert "line 1: without quotes" in refusal(toml(f"{setting.name} = ?"))
 
 
 def test_unclosed_brace_in_the_config_file_is_reported_with_its_line_number(toml):

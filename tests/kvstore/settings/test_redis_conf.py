@@ -10,7 +10,7 @@ import pytest
 
 from cluster_manager import ClusterManager
 from kvstore.access.acl_file import read_first_users
-from kvstore.client.load_input_decoding import LoadError, open_input
+from kvstore.client.load_input import LoadError, open_input
 from kvstore.server_commands.config_parameters import PARAMETERS
 from kvstore.settings import parsing
 from kvstore.settings.config import SETTINGS, ConfigError

@@ -1,24 +1,19 @@
-"""Lenient parsers for JSON written by people and other tools: numbers, times, base64.
+"""Parses a line of a JSONL file, and the numbers, times and base64 in its fields.
 
-Any unambiguous value is accepted: ``2``, ``2.0`` and ``"2"`` are the same number. Otherwise the
-parsers raise ValueError, with a message that begins with the value.
+A number must be a JSON number, because text such as "3.600" has different meanings in different
+countries. The parsers of fields raise ValueError, with a message that begins with the value.
 """
 
 from __future__ import annotations
 
 import base64
 import json
-import re
 from collections.abc import Iterable, Mapping
-from decimal import Decimal
+from contextlib import suppress
 from typing import Any, Final
 
 from raft.util.json_input import DEPTH_MAX, parse_json
 
-_NUMBER: Final = re.compile(r"[+-]?(\d{1,400}(\.\d*)?|\.\d+)([eE][+-]?\d{1,3})?", re.ASCII)
-_MAY_BE_THOUSANDS: Final = re.compile(r"[1-9]\d{0,2}\.\d{3}")  # 3.600 is 3600 in many countries
-_INFINITY: Final = re.compile(r"[+-]?inf(inity)?", re.IGNORECASE)
-_URL_SAFE: Final = str.maketrans("-_", "+/")
 # The earliest accepted Unix time in milliseconds, which is in 1973. A smaller number is probably a
 # duration, or a Unix time in seconds.
 UNIX_MS_MIN: Final = 10**11
@@ -75,53 +70,35 @@ def preview(value: object) -> str:
     return text if len(text) <= 40 else f"{text[:37]}..."
 
 
-def is_blank(value: object) -> bool:
-    """Whether a field is null or blank text, which is how empty spreadsheet cells export."""
-    return value is None or (isinstance(value, str) and not value.strip())
-
-
-def parse_number(value: object) -> Decimal:
-    """Return the exact value of a JSON number, or of a string that contains a number."""
-    text = str(value).strip() if isinstance(value, str | int | float) else ""
-    if not _NUMBER.fullmatch(text):
+def _parse_number(value: object, limit: float = 2**63) -> float:
+    """Return a JSON number whose magnitude is below ``limit``. An integer stays an integer."""
+    if isinstance(value, str):
+        raise ValueError(f"{preview(value)} is not a number: write a number without quotes")
+    if isinstance(value, bool) or not isinstance(value, int | float) or value != value:
         raise ValueError(f"{preview(value)} is not a number")
-    return Decimal(text)
+    if abs(value) >= limit:
+        raise ValueError(f"{preview(value)} is too large")
+    return value
 
 
 def parse_whole_number(value: object) -> int:
-    """Parse a non-negative integer.
-
-    A string such as "3.000" is refused, because its dot may be a thousands separator.
-    """
-    if isinstance(value, str) and _MAY_BE_THOUSANDS.fullmatch(value.strip()):
-        raise ValueError(
-            f"{preview(value)} is ambiguous: write it without quotes, or without the dot"
-        )
-    found = parse_number(value)
+    """Parse a non-negative integer."""
+    found = _parse_number(value)
     if found < 0 or found != int(found):
         raise ValueError(f"{preview(value)} is not a whole number from 0 on")
-    return _as_int64(found, value)
-
-
-def _as_int64(found: Decimal, value: object) -> int:
-    if found >= 2**63:
-        raise ValueError(f"{preview(value)} is too large")
     return int(found)
 
 
 def parse_score(value: object) -> float:
-    """The score of a member of a sorted set, which may be "inf" or "-inf"."""
-    if isinstance(value, str | float) and _INFINITY.fullmatch(str(value).strip()):
-        return float(value)
-    found = float(parse_number(value))
-    if abs(found) == float("inf"):
-        raise ValueError(f"{preview(value)} is too large for a score")
-    return found
+    """Parse the score of a member of a sorted set, which may be "inf" or "-inf"."""
+    if value in ("inf", "-inf"):
+        return float(str(value))
+    return float(_parse_number(value, 2**1024 - 2**970))  # from there on, a float is infinite
 
 
 def parse_unix_ms(value: object) -> int:
-    """A Unix time in milliseconds, without its fraction."""
-    found = _as_int64(parse_number(value), value)
+    """Parse a Unix time in milliseconds, and drop its fraction."""
+    found = int(_parse_number(value))
     if found < UNIX_MS_MIN:
         hint = "This looks like seconds: multiply it by 1000"
         if found < _UNIX_S_MIN:
@@ -131,11 +108,8 @@ def parse_unix_ms(value: object) -> int:
 
 
 def from_base64(value: object) -> bytes:
-    """Decode standard or URL-safe base64. Line breaks and missing padding are accepted."""
+    """Decode standard base64."""
     if isinstance(value, str):
-        text = "".join(value.split()).translate(_URL_SAFE)
-        try:
-            return base64.b64decode(text + "=" * (-len(text) % 4), validate=True)
-        except ValueError:
-            pass
-    raise ValueError(f"{preview(value)} is not base64")
+        with suppress(ValueError):
+            return base64.b64decode(value, validate=True)
+    raise ValueError(f"{preview(value)} is not base64: use + and /, pad with =, and add no spaces")
