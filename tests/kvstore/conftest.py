@@ -12,6 +12,7 @@ from kvstore.client import KVStoreClient
 from kvstore.connections.listener import TCPServer
 from kvstore.data.engine.paged_list import PagedCounts, PagedList
 from kvstore.manager.ports import find_free_ports
+from kvstore.version import PROGRAM
 from raft.util.clock import REAL_CLOCK
 from tests.raft.support.clock import SteppedClock
 from tests.support.in_process.fake_cluster import FakeCluster
@@ -39,12 +40,22 @@ def real_time() -> None:
 
 
 @pytest.fixture
+def level() -> int:
+    """The cluster level of the ``server`` fixture. A test can parametrize it."""
+    return PROGRAM.level
+
+
+@pytest.fixture
 def server(
-    node: PromptNode, clock: SteppedClock, tmp_path: Path, request: pytest.FixtureRequest
+    node: PromptNode,
+    clock: SteppedClock,
+    level: int,
+    tmp_path: Path,
+    request: pytest.FixtureRequest,
 ) -> Iterator[TCPServer]:
     """Yield an in-process server whose time stands still until the test advances ``clock``."""
     its_clock = REAL_CLOCK if "real_time" in request.fixturenames else clock
-    with serving(node, tmp_path, clock=its_clock) as server:
+    with serving(node, tmp_path, clock=its_clock, level=level) as server:
         yield server
 
 

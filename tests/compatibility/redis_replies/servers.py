@@ -9,10 +9,9 @@ from pathlib import Path
 from typing import Final, Self
 
 from kvstore.protocol.resp import encode_request
-from kvstore.version import PROGRAM
 from raft.util.clock import REAL_CLOCK
 from tests.compatibility.redis_replies.histories import History, Request
-from tests.support.in_process.prompt_node import PromptNode, agree_on, serving
+from tests.support.in_process.prompt_node import PromptNode, serving
 from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.real_redis import real_redis
 
@@ -26,7 +25,6 @@ def our_server(directory: Path) -> Iterator[Address]:
     """Run this store in the current process, and yield its address."""
     node = PromptNode()
     with serving(node, directory, "--data-dir", str(directory), clock=REAL_CLOCK) as server:
-        agree_on(node.store, PROGRAM.level)
         host, port = server.socket.getsockname()
         yield host, port
 

@@ -42,12 +42,11 @@ from kvstore.settings.config import RedisOptions
 from kvstore.settings.passwords import PasswordFileError
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.system_keys import USER
-from kvstore.version import PROGRAM
 from raft.requests.pending import PendingRequest
 from raft.transport.tls import Certificates
 from raft.util.clock import Clock
 from tests.raft.support.certificates import make_certificates
-from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
+from tests.support.in_process.prompt_node import PromptNode, RawClient, client_of, serving
 from tests.support.processes.cluster import LineConnection, SingleNode, eventually
 
 
@@ -55,12 +54,6 @@ def client(server: TCPServer, user: str | None = None, password: str | None = No
     found = client_of(server)
     found.connection_pool.connection_kwargs.update(username=user, password=password)
     return found
-
-
-@pytest.fixture(autouse=True)
-def _all_members_know_users(request: pytest.FixtureRequest) -> None:
-    if "server" in request.fixturenames:
-        agree_on(request.getfixturevalue("server").service.store, PROGRAM.level)
 
 
 def connect_to(server: TCPServer) -> socket.socket:
@@ -96,7 +89,6 @@ def test_client_is_disconnected_when_a_lagging_node_learns_that_a_password_is_re
     node = PromptNode()
     node.has_caught_up = has_caught_up
     with serving(node, tmp_path) as server, connect_to(server) as sock:
-        agree_on(server.service.store, PROGRAM.level)
         whoami = encode_request([b"ACL", b"WHOAMI"])
         sock.sendall(whoami)
         assert b"default" in sock.recv(100)
@@ -121,7 +113,6 @@ def test_client_is_disconnected_when_a_lagging_node_learns_that_its_password_was
     node = PromptNode()
     node.has_caught_up = False
     with serving(node, tmp_path) as server:
-        agree_on(server.service.store, PROGRAM.level)
         acl(server, "SETUSER", "ann", "on", ">pw", "+@all")
         ann = ann_on(server)
 
@@ -253,37 +244,6 @@ def test_user_that_deletes_itself_gets_the_reply_before_being_disconnected(
     client.send_lines("AUTH ann pw", "ACL DELUSER ann", "PING")
     client.expect("+OK :1")
     assert client.file.read() == b""
-
-
-@pytest.mark.parametrize(
-    ("rules", "level"),
-    [
-        ("(+get ~a)", 7),
-        ("+@all -arset", 8),
-        ("+@array", 8),
-        ("+client|capa", 8),
-        ("+vadd|key", 8),
-        ("(+commandlog|get)", 8),
-        ("(+get +once|probe)", 9),
-        ("+@all -memory|scan", 9),
-        ("+memory|overview", 9),
-        ("+once|proxy", 10),
-        ("(+get +once|fence)", 11),
-    ],
-)
-@pytest.mark.slow
-def test_acl_rule_is_refused_until_all_members_support_it(
-    tmp_path: Path, rules: str, level: int
-) -> None:
-    """An older node would ignore the rule, or the whole selector that contains it."""
-    with serving(PromptNode(), tmp_path) as server:
-        agree_on(server.service.store, level - 1)
-        with pytest.raises(redis.ResponseError, match="not all members know"):
-            acl(server, "SETUSER", "ann", *rules.split())
-        acl(server, "SETUSER", "bob", "alldbs", "+get", "+json.get", "+@search", "~a")
-
-        agree_on(server.service.store, level)
-        acl(server, "SETUSER", "ann", *rules.split())
 
 
 def test_acl_rules_are_parsed_outside_the_global_login_lock(
@@ -553,7 +513,6 @@ def test_editing_the_default_user_does_not_store_passwords_from_the_password_fil
     guarded: TCPServer, tmp_path: Path, rules: str
 ) -> None:
     with client(guarded, password="pw") as admin:
-        agree_on(guarded.service.store, PROGRAM.level)
         listed = admin.acl_list()[0].removeprefix("user default ")
         admin.execute_command("ACL", "SETUSER", "default", *rules.format(listed=listed).split())
 
@@ -578,7 +537,6 @@ def test_password_from_the_password_file_cannot_be_removed_by_a_command(
     guarded: TCPServer, line: list[str]
 ) -> None:
     """Replying OK would wrongly suggest that the password no longer works."""
-    agree_on(guarded.service.store, PROGRAM.level)
     with pytest.raises(redis.ResponseError, match="remove it there"):
         client(guarded, password="pw").execute_command(*line)
 

@@ -40,9 +40,7 @@ from kvstore.errors import AccessError, BadRequestError, BusyError, NoSpaceError
 from kvstore.manager import node_client
 from kvstore.manager.local_node_registry import ClusterRecord, NodeRecord
 from kvstore.system.host_checks import RECORD_NAME
-from kvstore.version import PROGRAM
 from tests.support.in_process.fake_cluster import FakeCluster, Fault, closed_address
-from tests.support.in_process.prompt_node import agree_on
 from tests.support.usages import requests
 
 
@@ -62,8 +60,6 @@ def run(cluster: FakeCluster, *arguments: str) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["basic", "collections", "replication", "json", "concurrent"])
 def test_successful_demo_reports_success_and_leaves_no_keys(cluster, capsys, name: str) -> None:
-    agree_on(cluster.store, PROGRAM.level)
-
     assert run(cluster, "--demo", name) == 0
 
     assert "All claims held." in capsys.readouterr().out

@@ -12,10 +12,9 @@ import pytest
 
 from kvstore import KVStoreClient, client, errors, lock, login
 from kvstore.connections.listener import TCPServer
-from kvstore.version import PROGRAM
 from raft.core.membership import Member
 from raft.status import MemberStatus
-from tests.support.in_process.prompt_node import PromptNode, agree_on
+from tests.support.in_process.prompt_node import PromptNode
 from tests.support.processes.cluster import ask
 from tests.support.program import ROOT
 
@@ -25,9 +24,8 @@ COMMANDS = (ROOT / "docs" / "COMMANDS.md").read_text()
 
 @pytest.mark.slow
 def test_examples_in_the_python_client_manual_pass_as_doctests(
-    node: PromptNode, server: TCPServer, monkeypatch: pytest.MonkeyPatch
+    server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     address = "{}:{}".format(*server.socket.getsockname())
     monkeypatch.setattr(KVStoreClient.__init__, "__defaults__", (address,))
     examples = doctest.DocTestParser().get_doctest(

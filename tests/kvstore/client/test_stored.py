@@ -9,13 +9,10 @@ import pytest
 from kvstore.client import KVStoreClient
 from kvstore.connections.listener import TCPServer
 from kvstore.errors import BadRequestError
-from kvstore.version import PROGRAM
-from tests.support.in_process.prompt_node import PromptNode, agree_on
 
 
 @pytest.fixture
-def client(node: PromptNode, server: TCPServer) -> Iterator[KVStoreClient]:
-    agree_on(node.store, PROGRAM.level)
+def client(server: TCPServer) -> Iterator[KVStoreClient]:
     host, port = server.socket.getsockname()
     with KVStoreClient([f"{host}:{port}"]) as connected:
         yield connected

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from kvstore.connections.listener import TCPServer
-from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock
 from tests.raft.support.waits import eventually
-from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, RawClient, client_of
 
 ELEMENT_BYTES = 200_000
 
@@ -14,7 +13,6 @@ ELEMENT_BYTES = 200_000
 def test_element_delivered_by_blpop_is_freed_from_memory(
     clock: SteppedClock, node: PromptNode, server: TCPServer
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     with client_of(server) as client:
         client.rpush("tasks", "x" * ELEMENT_BYTES)
         client.blpop(["tasks"])
@@ -24,10 +22,7 @@ def test_element_delivered_by_blpop_is_freed_from_memory(
         assert server.service.memory.used_bytes < ELEMENT_BYTES
 
 
-def test_popped_element_kept_for_a_retry_counts_as_used_memory(
-    node: PromptNode, server: TCPServer
-) -> None:
-    agree_on(node.store, PROGRAM.level)
+def test_popped_element_kept_for_a_retry_counts_as_used_memory(server: TCPServer) -> None:
     held = server.service.memory.popped_bytes
     client_of(server).rpush("tasks", "x" * ELEMENT_BYTES)
     client = RawClient(server)

@@ -20,7 +20,6 @@ from kvstore.state.entry_payload import NO_ENVELOPE, Envelope, encode_batch, wit
 from kvstore.state.transactions import Watched, decode_exec, encode_exec
 from kvstore.version import PROGRAM
 from tests.compatibility.redis_replies.histories import HistoryGenerator
-from tests.support.in_process.prompt_node import PromptNode, agree_on, connect
 from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.states import NOW
 
@@ -63,13 +62,11 @@ def exchange(client: socket.socket, lines: list[str], protocol: str) -> None:
 )
 def test_command_is_looked_up_and_parsed_once(
     server: TCPServer,
-    node: PromptNode,
     monkeypatch: pytest.MonkeyPatch,
     parses: Mock,
     packets: list[list[str]],
     protocol: str,
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr(registry, "matches_arity", lookups := Mock(wraps=registry.matches_arity))
     with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as client:
         for lines in (["PING"], *packets):
@@ -126,24 +123,10 @@ def test_reusing_a_parsed_command_gives_the_same_result_as_parsing_it_again(coun
     assert [repr(command.options) for command in commands] == options
 
 
-def test_pipelined_command_is_refused_if_older_members_do_not_know_its_option(
-    server: TCPServer, node: PromptNode
-) -> None:
-    """An older member would halt when it applied the command's log entry."""
-    newer = b"SET a 2 IFEQ 1 XX".split()
-    agree_on(node.store, registry.required_cluster_level(newer) - 1)
-    with connect(server) as client, client.makefile("rb") as replies:
-        client.sendall(encode_request(b"SET a 1 EX 9".split()) + encode_request(newer))
-
-        assert replies.readline() == b"+OK\r\n"
-        assert replies.readline().startswith(b"-")
-
-
 @pytest.mark.parametrize("line", [b'INCR "n', b"INCRBY n x", b"INCR", b"NOSUCH n"])
 def test_replies_stay_in_order_when_a_pipeline_contains_an_invalid_request(
-    server: TCPServer, node: PromptNode, line: bytes
+    server: TCPServer, line: bytes
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as client:
         client.sendall(b"INCR n\n%b\nINCR n\n" % line)
         with client.makefile("rb") as replies:

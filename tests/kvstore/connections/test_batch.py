@@ -17,13 +17,12 @@ from kvstore.connections.listener import TCPServer
 from kvstore.execution import routing
 from kvstore.protocol.resp import encode_request
 from kvstore.state.entry_payload import decode_payload
-from kvstore.version import PROGRAM
 from raft.core.errors import AskAgainError, NotLeaderError
 from raft.core.membership import Member
 from raft.requests.pending import PendingRequest
 from tests.raft.support.clock import SteppedClock
 from tests.raft.support.waits import in_thread
-from tests.support.in_process.prompt_node import PromptNode, agree_on, connect
+from tests.support.in_process.prompt_node import PromptNode, connect
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.states import read_one, write
 
@@ -70,7 +69,6 @@ def node() -> HoldingNode:
 @pytest.fixture
 def clients(server: TCPServer, node: HoldingNode) -> Iterator[list[socket.socket]]:
     """Yield RESP clients whose requests accumulate behind a held write and a held read."""
-    agree_on(node.store, PROGRAM.level)
     with ExitStack() as stack:
         made = [stack.enter_context(connect(server)) for _ in range(20)]
         for sock in made:
@@ -331,8 +329,6 @@ def depose(node: HoldingNode) -> None:
 def test_deposed_primary_refuses_a_plain_text_write_that_it_was_proposing(
     server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
-
     def lose_leadership(commands: object, on_done: Any, **options: object) -> None:
         monkeypatch.undo()  # the next proposal would be forwarded, and succeed
         depose(node)
@@ -351,7 +347,6 @@ def test_deposed_primary_refuses_a_plain_text_write_that_was_waiting_in_a_batch(
     server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a hang, a primary reads client writes and the new leader's heartbeat together."""
-    agree_on(node.store, PROGRAM.level)
     add_write = server.reader._batch._add_write
     monkeypatch.setattr(
         server.reader._batch, "_add_write", lambda request: (add_write(request), depose(node))
@@ -365,7 +360,6 @@ def test_deposed_primary_refuses_a_plain_text_write_that_was_waiting_in_a_batch(
 def test_queued_plain_text_write_is_refused_if_the_primary_steps_down(
     server: TCPServer, node: HoldingNode
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     gate = server.service.scripts.gate
     gate.close()
     with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as sock:
@@ -381,7 +375,6 @@ def test_only_resp_writes_may_be_carried_over_to_a_new_leader(
     server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A plain-text write is bound to its term, as leadership may end just before the proposal."""
-    agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr(server.reader._batch.shortcut, "is_open_for_client", lambda *_: False)
     monkeypatch.setattr(node._core, "term", 1)
     monkeypatch.setattr(routing, "_fits_in_batch", lambda _: False)

@@ -13,7 +13,6 @@ from kvstore.connections.client_mover import ACTIVE_S, MOVE_S_MAX, STEP_S, Clien
 from kvstore.connections.listener import TCPServer
 from kvstore.peers.stopping_nodes import StoppingNodes
 from kvstore.service.service import Service
-from kvstore.version import PROGRAM
 from raft.status import Availability
 from tests.kvstore.execution.test_resume import Batch, Wire
 from tests.raft.support.raft_servers import membership
@@ -21,7 +20,6 @@ from tests.raft.support.waits import eventually
 from tests.support.in_process.prompt_node import (
     PromptInternalApi,
     PromptNode,
-    agree_on,
     blocked,
     connect,
 )
@@ -33,7 +31,6 @@ Dial = Callable[..., Wire]
 @pytest.fixture
 def dial(server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch) -> Iterator[Dial]:
     """Yield a function that opens a session connection. Other nodes appear able to serve."""
-    agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr(StoppingNodes, "can_others_serve", lambda _: True)
     port = server.socket.getsockname()[1]
     with ExitStack() as stack:

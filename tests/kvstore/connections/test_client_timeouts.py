@@ -17,10 +17,9 @@ from kvstore.protocol.timeouts import CLIENT_CHECK_INTERVAL_S, STALL_S
 from kvstore.server_commands.top.node_activity import _summarize
 from kvstore.service.health_report import _client_load
 from kvstore.settings.buffer_limits import BufferLimit
-from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock
 from tests.raft.support.waits import eventually
-from tests.support.in_process.prompt_node import PromptNode, agree_on, blocked, connect
+from tests.support.in_process.prompt_node import blocked, connect
 
 TIMEOUT_S = 100
 
@@ -48,8 +47,7 @@ class Crowd:
 
 
 @pytest.fixture
-def crowd(server: TCPServer, node: PromptNode, clock: SteppedClock) -> Iterator[Crowd]:
-    agree_on(node.store, PROGRAM.level)
+def crowd(server: TCPServer, clock: SteppedClock) -> Iterator[Crowd]:
     with ExitStack() as stack:
         yield Crowd(server, clock, stack)
 

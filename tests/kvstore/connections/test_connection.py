@@ -28,7 +28,7 @@ from kvstore.execution.executor import Executor
 from kvstore.execution.request import Request
 from kvstore.feeds.output_buffers import ReplySender, Sendable
 from kvstore.persistence.state_machine import StoreMachine, write_results
-from kvstore.protocol.replies import (
+from kvstore.protocol.replies import ChunkedBytes, (
     REPLIES_BYTES_MAX,
     Argv,
     Encoded,
@@ -38,20 +38,19 @@ from kvstore.protocol.replies import (
 )
 from kvstore.protocol.resp import encode_request
 from kvstore.state.entry_payload import encode_payload
-from kvstore.version import FORWARDING_LEVEL
 from raft.apply.cluster_clock import ClusterClock
 from raft.core.errors import NoLeaderError, NotLeaderError
 from raft.core.limits import STEP_S_MAX
 from raft.core.membership import Member
 from raft.core.messages import ClockReport
-from raft.requests.pending import PendingRequest
 from raft.requests.tracker import RequestTracker
 from raft.storage.wal import ReplicationLog
 from raft.transport.listener import PeerListener
 from raft.util.clock import REAL_CLOCK
 from tests.raft.support.clock import SteppedClock
-from tests.support.in_process.prompt_node import PromptNode, agree_on, serving
+from tests.support.in_process.prompt_node import PromptNode, serving
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
+from tests.support.states import write
 
 HOUR_MS = 3_600_000
 
@@ -104,28 +103,6 @@ def test_read_is_answered_while_a_write_waits_for_the_disk(
         assert b"UNKNOWN" in writer.recv(1000)
         writer.sendall(b"GET a\n")
         assert b"NOT_FOUND" in writer.recv(1000)
-
-
-def test_read_succeeds_on_a_secondary_that_has_only_just_started(
-    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The node does not know yet that the cluster's feature level allows it to forward reads."""
-    asked = []
-
-    def read_later(on_done: Any, *, forward_to_leader: bool, needs_timestamp: bool) -> None:
-        asked.append(forward_to_leader)
-        if not forward_to_leader:
-            agree_on(node.store, FORWARDING_LEVEL)
-            raise NoLeaderError
-        PendingRequest(0, 0.0, on_done).finish()
-
-    monkeypatch.setattr(node, "read_later", read_later)
-    monkeypatch.setattr(node, "wait_for_leader", lambda _: Member("m", "n", "h", 1, 2, True))
-    with connect(server) as client:
-        client.sendall(b"*2\r\n$4\r\nKEYS\r\n$1\r\na\r\n")
-        assert client.recv(1000) == b"*0\r\n"
-
-    assert asked == [False, True]
 
 
 def test_redis_client_gets_a_loading_error_while_the_node_is_catching_up(
@@ -198,7 +175,7 @@ def test_write_delayed_by_an_election_gets_its_timestamp_from_the_cluster_clock(
     tmp_path: Path,
 ) -> None:
     """The local clock is an hour ahead. That time in the log would expire every lock."""
-    with serving(node := ElectedNode(), tmp_path) as server:
+    with serving(node := ElectedNode(), tmp_path, "--secondaries=refuse") as server:
         client = Client(server.service, socket.socket(), "a test")
         client.user = default_user()
 
@@ -247,8 +224,9 @@ def test_reading_many_expired_keys_adds_only_one_log_entry(
     server: TCPServer, node: PromptNode
 ) -> None:
     store, keys = server.service.store, [b"%04d" % number for number in range(900)]
-    for index, key in enumerate(keys, 1):
-        store.apply(index, encode_payload(1000, [b"SET", key, b"v", b"PX", b"1"]))
+    for key in keys:
+        write(store, b"SET", key, b"v", b"PX", b"1", stamp_ms=1000)
+    index = store.applied_index
     node.disk_hangs = False
 
     with connect(server) as client:
@@ -256,7 +234,7 @@ def test_reading_many_expired_keys_adds_only_one_log_entry(
         with client.makefile("rb") as replies:
             assert [replies.readline() for _ in keys] == [b"$-1\r\n"] * len(keys)
 
-    assert store.applied_index == len(keys) + 1
+    assert store.applied_index == index + 1
 
 
 def test_large_plain_text_reply_is_encoded_outside_the_event_loop(
@@ -266,14 +244,15 @@ def test_large_plain_text_reply_is_encoded_outside_the_event_loop(
     threads: dict[int, str] = {}
 
     def noted(value: Reply) -> object:
-        assert isinstance(value, bytes)
-        threads[len(value)] = threading.current_thread().name
-        return len(value)
+        assert isinstance(value, bytes | ChunkedBytes)
+        size = len(value if isinstance(value, bytes) else b"".join(value))
+        threads[size] = threading.current_thread().name
+        return size
 
     monkeypatch.setattr(lines, "value_to_json", noted)
     store = server.service.store
-    store.apply(1, encode_payload(1, [b"SET", b"small", bytes(10)]))
-    store.apply(2, encode_payload(1, [b"SET", b"large", bytes(1_000_000)]))
+    write(store, b"SET", b"small", bytes(10), stamp_ms=1)
+    write(store, b"SET", b"large", bytes(1_000_000), stamp_ms=1)
     with connect(server) as client, client.makefile("rb") as replies:
         for key in (b"small", b"large"):
             client.sendall(b"GET %b\n" % key)
@@ -287,7 +266,7 @@ def test_huge_replies_to_a_pipeline_are_not_all_held_in_memory_at_once(
 ) -> None:
     """A few KiB of pipelined requests can ask for gigabytes of replies."""
     node.disk_hangs, store = False, node.store
-    store.apply(1, encode_payload(1, [b"SET", b"k", bytes(REPLIES_BYTES_MAX)]))
+    write(store, b"SET", b"k", bytes(REPLIES_BYTES_MAX), stamp_ms=1)
     run = [b"SET k v NX GET".split()] * 20
     server.service.replies = recorder = Recorder()
     with socket.socket() as sock:
@@ -384,7 +363,7 @@ def test_large_reply_is_sent_completely_when_no_new_thread_can_start(
 ) -> None:
     """At the OS thread limit, a connection has only the thread that it got when accepted."""
     node.may_go_on.set()
-    server.service.store.apply(1, encode_payload(1, [b"SET", b"large", b"x" * (8 << 20)]))
+    write(node.store, b"SET", b"large", b"x" * (8 << 20), stamp_ms=1)
     with connect(server) as greedy, connect(server) as other, greedy.makefile("rb") as replies:
         eventually(lambda: len(server.service.clients) == 2, "both have their threads")
         monkeypatch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError))

@@ -17,9 +17,8 @@ from kvstore.connections.connection import ClientConnection
 from kvstore.connections.listener import TCPServer
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import ReplyParser, encode_request
-from kvstore.version import PROGRAM
 from tests.raft.support.waits import eventually
-from tests.support.in_process.prompt_node import PromptNode, agree_on, connect
+from tests.support.in_process.prompt_node import PromptNode, connect
 from tests.support.states import write
 
 KEPT_BYTES_MAX = 10_000
@@ -91,7 +90,6 @@ def test_idle_connection_holds_no_memory_from_earlier_requests(
     node: PromptNode, server: TCPServer, kind: str, in_session: bool
 ) -> None:
     """The event loop handles the shorter requests, and the client's thread the longer ones."""
-    agree_on(node.store, PROGRAM.level)
     shared = [*reachable([server], set())]
     for session, text in enumerate((b"x" * 30_000, b"x" * 600_000), 1):
         write(node.store, b"SET", b"long", text)

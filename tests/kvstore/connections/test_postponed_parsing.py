@@ -14,20 +14,16 @@ from kvstore.connections import connection
 from kvstore.connections.listener import TCPServer
 from kvstore.overload import fair_queue
 from kvstore.protocol.resp import encode_request
-from kvstore.version import PROGRAM
 from raft.transport.sockets import SocketReader
-from tests.support.in_process.prompt_node import PromptNode, agree_on, connect
+from tests.support.in_process.prompt_node import connect
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 
 PIPELINES, DEPTH = 8, 200
 
 
 @pytest.fixture
-def clients(
-    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[list[socket.socket]]:
+def clients(server: TCPServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[socket.socket]]:
     """Yield idle clients of a node that parses about one pipeline per event loop iteration."""
-    agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr(fair_queue, "QUANTUM_S", 0.0009)
     server.service.fair_queue.set_latency(0)
     with ExitStack() as stack:

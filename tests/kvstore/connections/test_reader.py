@@ -23,7 +23,6 @@ from kvstore.overload.thread_starter import ThreadStarter
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.service.proposals import CATCH_UP_TIMEOUT_S
 from kvstore.state.store import READ_MAX, KeyValueStore
-from kvstore.version import PROGRAM
 from raft.core.errors import NoLeaderError, NotLeaderError, RaftError
 from raft.core.limits import STEP_ITEM_BYTES_MAX, STEP_S_MAX
 from raft.core.membership import Member
@@ -31,14 +30,9 @@ from raft.requests.pending import PendingRequest
 from raft.transport.pacer import Pacer
 from raft.util.clock import Clock
 from tests.raft.support.clock import ManualLoop, SteppedClock, step_loop
-from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, connect
+from tests.support.in_process.prompt_node import PromptNode, RawClient, connect
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.states import write
-
-
-@pytest.fixture(autouse=True)
-def _current_level(server: TCPServer, node: PromptNode) -> None:
-    agree_on(node.store, PROGRAM.level)
 
 
 @pytest.fixture

@@ -22,10 +22,9 @@ from kvstore.connections.listener import TCPServer
 from kvstore.connections.reserved_connections import RESERVED_SLOTS
 from kvstore.protocol.replies import OK
 from kvstore.protocol.resp import encode_request
-from kvstore.version import PROGRAM
 from raft.transport.tls import Certificates
 from tests.raft.support.certificates import make_certificates
-from tests.support.in_process.prompt_node import PromptNode, agree_on, serving
+from tests.support.in_process.prompt_node import PromptNode, serving
 from tests.support.processes.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster, eventually
 from tests.support.program import ROOT
 
@@ -77,7 +76,6 @@ def full(node: PromptNode, tmp_path_factory: pytest.TempPathFactory) -> Iterator
     (directory / "passwords").write_text("pw\n")
     flags = f"--password-file={directory}/passwords", f"--unix-socket={directory}/s"
     with serving(node, directory, *flags, f"--max-clients={LIMIT}") as server, ExitStack() as stack:
-        agree_on(node.store, PROGRAM.level)
         yield FullNode(server, stack)
 
 

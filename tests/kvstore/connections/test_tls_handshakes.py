@@ -16,13 +16,12 @@ from kvstore.connections.client_threads import ClientThread
 from kvstore.connections.listener import TCPServer
 from kvstore.connections.tls_handshakes import TLS_HANDSHAKE_S, TURN_S_MAX
 from kvstore.protocol.resp import encode_request
-from kvstore.version import PROGRAM
 from raft.transport import tls
 from raft.transport.tls import Certificates, TlsFiles, TlsSocket
 from tests.raft.support.certificates import make_certificates
 from tests.raft.support.clock import SteppedClock
 from tests.raft.support.waits import eventually
-from tests.support.in_process.prompt_node import PromptNode, agree_on, serving
+from tests.support.in_process.prompt_node import PromptNode, serving
 from tests.support.processes.cluster import WAIT_TIMEOUT_S
 
 LOGIN = (
@@ -41,7 +40,6 @@ def server(tmp_path: Path, files: TlsFiles, clock: SteppedClock) -> Iterator[TCP
     (tmp_path / "password").write_text("secret\n")
     node = PromptNode()
     with serving(node, tmp_path, f"--password-file={tmp_path}/password", clock=clock) as running:
-        agree_on(node.store, PROGRAM.level)
         running.service.certificates = Certificates(files)
         yield running
 

@@ -25,11 +25,10 @@ from kvstore.protocol.resp import encode_request
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
 from kvstore.settings.validation import SOCKET_PATH_BYTES_MAX
-from kvstore.version import PROGRAM
 from raft.transport.sockets import AddressError, is_closed_by_peer
 from raft.util.libc import IS_LINUX
 from tests.raft.support.clock import SteppedClock
-from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of, serving
+from tests.support.in_process.prompt_node import PromptNode, client_of, serving
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, SingleNode, eventually
 
 
@@ -43,7 +42,6 @@ def server(
     clock: SteppedClock, node: PromptNode, tmp_path: Path, path: Path
 ) -> Iterator[TCPServer]:
     with serving(node, tmp_path, f"--unix-socket={path}", clock=clock) as server:
-        agree_on(node.store, PROGRAM.level)
         yield server
 
 

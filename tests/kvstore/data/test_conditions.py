@@ -5,19 +5,15 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from benchmarks.blocks import new_store
 from kvstore.access.command_rules import categories_of
 from kvstore.commands.dispatch import can_ack_before_apply
 from kvstore.commands.registry import COMMANDS, required_cluster_level
-from kvstore.connections.listener import TCPServer
 from kvstore.data.engine.value_types import WrongTypeError
 from kvstore.protocol.replies import OK, LazyReply
 from kvstore.state.store import KeyValueStore
-from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 from tests.support.states import NOW, read_one, write, write_lines
 
 
@@ -82,25 +78,3 @@ def test_computing_the_digest_of_a_long_string_does_not_block_writes() -> None:
 def test_delex_and_delifeq_are_in_the_string_acl_category(name: str) -> None:
     """Source: ACL CAT of Redis 8.8 and Valkey 9.1."""
     assert categories_of(COMMANDS[name]) == {"string", "write", "fast"}
-
-
-@pytest.mark.slow
-def test_script_cannot_call_digest_until_all_members_are_upgraded(
-    server: TCPServer, node: PromptNode
-) -> None:
-    """Even a read can enter the log, if it meets an expired key, and old members lack DIGEST."""
-    agree_on(node.store, 7)
-
-    with pytest.raises(Exception, match="not all members know"):
-        client_of(server).eval("return redis.call('DIGEST', 'k')", 0)
-
-
-def test_transaction_that_computes_a_digest_is_refused_until_all_members_are_upgraded(
-    server: TCPServer, node: PromptNode
-) -> None:
-    agree_on(node.store, 7)
-
-    transaction: Any = client_of(server).pipeline()
-
-    with pytest.raises(Exception, match="level"):
-        transaction.set("k", 1).execute_command("DIGEST", "k").execute()

@@ -4,8 +4,7 @@ import pytest
 import redis
 
 from kvstore.data.dump import encode_dump, with_trailer
-from kvstore.version import PROGRAM
-from tests.support.in_process.prompt_node import agree_on, client_of
+from tests.support.in_process.prompt_node import client_of
 
 STAMP = b"\xfa\x0bmvcc-tstamp\x1418446744073709551615"
 DUMP = with_trailer(b"\x00\x05hello" + STAMP)
@@ -13,8 +12,7 @@ CALL = "return redis.call(unpack(ARGV))"
 
 
 @pytest.fixture
-def r(server, node):
-    agree_on(node.store, PROGRAM.level)
+def r(server):
     with client_of(server) as client:
         yield client
 

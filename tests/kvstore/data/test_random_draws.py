@@ -13,7 +13,7 @@ from kvstore.scripts.script_request import ScriptRequest
 from kvstore.state.entry_payload import NO_ENVELOPE
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import ReadVersion, encode_exec
-from kvstore.version import DRAWS_LEVEL, PROGRAM
+from kvstore.version import DRAWS_LEVEL
 from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.states import NOW, write
@@ -64,10 +64,7 @@ def test_spop_in_a_script_is_not_committed_if_a_cluster_upgrade_intervenes() -> 
 
 
 @pytest.mark.slow
-def test_spop_in_a_script_removes_the_members_that_it_returns(
-    server: TCPServer, node: PromptNode
-) -> None:
-    agree_on(node.store, PROGRAM.level)
+def test_spop_in_a_script_removes_the_members_that_it_returns(server: TCPServer) -> None:
     client = client_of(server)
     client.sadd("s", *_MEMBERS)
     client.function_load(
@@ -95,9 +92,8 @@ def test_spop_in_a_script_removes_the_members_that_it_returns(
     ],
 )
 def test_repeated_random_draws_in_scripts_give_different_results(
-    server: TCPServer, node: PromptNode, call: str
+    server: TCPServer, call: str
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     client = client_of(server)
     client.sadd("s", *_MEMBERS)
     client.hset("h", mapping=dict.fromkeys(_MEMBERS, 1))
@@ -119,7 +115,6 @@ def test_expired_key_does_not_make_a_scripts_spop_return_the_wrong_members(
     server: TCPServer, node: PromptNode, read: str
 ) -> None:
     """The first script meets the expired key, which must not change the second's random seed."""
-    agree_on(node.store, PROGRAM.level)
     write(node.store, b"SADD", b"s", *_MEMBERS, stamp_ms=0)
     write(node.store, b"SET", b"expired", b"1", b"PX", b"1", stamp_ms=0)
     ends: SimpleQueue[object] = SimpleQueue()

@@ -16,10 +16,9 @@ from kvstore.data.engine.value_types import STREAM
 from kvstore.data.stream.stream_state import open_stream
 from kvstore.protocol.replies import NULL_ARRAY
 from kvstore.state.store import KeyValueStore
-from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock
 from tests.support.effects import RecordedEffects
-from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, blocked, client_of
+from tests.support.in_process.prompt_node import PromptNode, RawClient, blocked, client_of
 from tests.support.processes.cluster import Cluster, eventually
 from tests.support.states import NOW, flush, load, open_db, read_one, write, write_lines
 
@@ -167,7 +166,6 @@ def test_wait_until_a_stream_entry_can_be_claimed_shrinks_as_the_entry_ages(
 def test_blocked_consumer_claims_a_pending_entry_once_it_has_been_idle_long_enough(
     clock: SteppedClock, server: TCPServer, node: PromptNode, idle_ms: int, cause: str
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     client, waiting = client_of(server), RawClient(server)
     client.xgroup_create("s", "g", 0, mkstream=True)
     waiting.send_lines(f"XREADGROUP GROUP g d BLOCK 0 CLAIM {idle_ms} STREAMS s >")

@@ -8,8 +8,7 @@ import redis
 from kvstore.commands.registry import lookup
 from kvstore.scripts.script_cache import sha_of
 from kvstore.state.transactions import CodeChanges
-from kvstore.version import PROGRAM
-from tests.support.in_process.prompt_node import agree_on, client_of
+from tests.support.in_process.prompt_node import client_of
 
 SHA = sha_of(b"code").decode()
 
@@ -24,8 +23,7 @@ SHA = sha_of(b"code").decode()
         ("SCRIPT FLUSH", f"EVALSHA {SHA} 0"),
     ],
 )
-def test_transaction_that_would_call_outdated_code_is_aborted(server, node, change, call):
-    agree_on(node.store, PROGRAM.level)
+def test_transaction_that_would_call_outdated_code_is_aborted(server, change, call):
     with client_of(server) as client, client.pipeline() as transaction:
         for line in ("SET k v", change, call):
             transaction.execute_command(*line.split())

@@ -37,11 +37,10 @@ from kvstore.protocol.replies import join_encoded
 from kvstore.protocol.resp import encode_request
 from kvstore.service.service import Service
 from kvstore.state.entry_payload import decode_payload
-from kvstore.version import PROGRAM, STEPS_LEVEL, USERS_LEVEL
 from raft.core.errors import NoLeaderError, OutcomeUnknownError, RaftError
 from raft.requests.pending import PendingRequest
 from tests.raft.support.clock import SteppedClock
-from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, connect
+from tests.support.in_process.prompt_node import PromptNode, RawClient, connect
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.states import read_one, write
 
@@ -111,7 +110,6 @@ PIPELINES: dict[str, dict[str, str]] = {
 def test_pipelined_requests_get_the_same_replies_as_separate_ones(
     server: TCPServer, node: PromptNode, name: str, pieces: str
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     sent = requests(*PIPELINES[name])
     expected = [reply.replace("|", "\r\n").encode() for reply in PIPELINES[name].values()]
     if pieces != "apart":
@@ -134,16 +132,14 @@ def test_pipelined_requests_get_the_same_replies_as_separate_ones(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("level", [STEPS_LEVEL, PROGRAM.level])
 def test_pipeline_of_alternating_reads_and_writes_needs_few_raft_entries(
-    server: TCPServer, node: PromptNode, level: int
+    server: TCPServer, node: PromptNode
 ) -> None:
     """Reads between writes go into the writes' log entry, but a long run of reads does not.
 
     Waiting for each write to commit before the next read would be about thirty times slower.
     """
-    agree_on(node.store, level)
-    assert Shortcut(server.service).is_open_for_kind("write") == (level >= registry.COMMANDS_LEVEL)
+    assert Shortcut(server.service).is_open_for_kind("write")
     pairs = [(f"SET a {n}", "GET a", "GETS a", "INCR a", "TTL a") for n in range(10, 60)]
     sent = requests(*itertools.chain(*pairs), *["GET a"] * 1000, "SET a 1", "GET a")
     before = len(node.entries)
@@ -167,7 +163,6 @@ def test_transactions_share_a_log_entry_even_if_the_first_is_split_across_packet
     server: TCPServer, node: PromptNode
 ) -> None:
     """A long pipeline arrives in chunks, and a split transaction must not cost an extra entry."""
-    agree_on(node.store, PROGRAM.level)
     first, second, third = (requests("MULTI", f"INCR {key}", "EXEC") for key in "abc")
     reply = b"+OK\r\n+QUEUED\r\n*1\r\n:1\r\n"
     before = len(node.entries)
@@ -180,10 +175,7 @@ def test_transactions_share_a_log_entry_even_if_the_first_is_split_across_packet
     assert len(node.entries) - before == 2
 
 
-def test_multi_is_answered_before_the_rest_of_the_transaction_arrives(
-    server: TCPServer, node: PromptNode
-) -> None:
-    agree_on(node.store, PROGRAM.level)
+def test_multi_is_answered_before_the_rest_of_the_transaction_arrives(server: TCPServer) -> None:
     multi, write, end = requests("MULTI", "INCR a", "EXEC")
     with connect(server) as client, client.makefile("rb") as replies:
         client.sendall(multi + write + write[:5])
@@ -224,7 +216,6 @@ def test_pipeline_waits_only_once_for_a_missing_primary(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, error: RaftError
 ) -> None:
     """Waiting for a primary again for each of the 50 writes would take over a minute."""
-    agree_on(node.store, PROGRAM.level)
     clock_s = [0.0]
 
     def wait_for_leader(timeout_s: float) -> None:
@@ -251,7 +242,6 @@ def test_pipeline_waits_only_once_for_a_missing_primary(
 def test_pipeline_executes_no_further_writes_after_a_loading_error(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr("kvstore.execution.pipeline.REQUEST_COMMANDS_MAX", 1)
     node.refusals = 2
     with connect(server) as client, client.makefile("rb") as replies:
@@ -268,7 +258,6 @@ def test_read_of_an_expired_key_returns_nil_even_after_an_earlier_read_failed(
     clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
     """This read starts on the event loop, and moves to a thread to wait for the key's deletion."""
-    agree_on(node.store, PROGRAM.level)
     client = RawClient(server)
     node.read_errors = [NoLeaderError(), NoLeaderError()]
     client.send_lines("GET a")
@@ -284,7 +273,6 @@ def test_read_of_an_expired_key_returns_nil_even_after_an_earlier_read_failed(
 def test_node_finishes_a_received_pipeline_before_shutting_down(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr("kvstore.execution.pipeline.REQUEST_COMMANDS_MAX", 1)
     propose = node.propose_later
 
@@ -308,7 +296,6 @@ def test_commands_that_need_no_primary_are_still_answered_after_a_refused_write(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, wire_protocol: str
 ) -> None:
     """A refused QUIT would leave ``nc`` waiting for ever, and a skipped SELECT the wrong database."""
-    agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr(node, "propose_later", Mock(side_effect=NoLeaderError))
     monkeypatch.setattr("kvstore.execution.retrying_runner.PRIMARY_WAIT_S", -1.0)
     lines = ["SET a 1", "PING", "STATUS", "SELECT 3", "MULTI", "DISCARD", "CLUSTER", "HELP", "QUIT"]
@@ -333,7 +320,6 @@ def test_commands_that_need_no_primary_are_still_answered_after_a_refused_write(
 def test_pipelined_publish_is_delivered_after_the_preceding_write_is_applied(
     server: TCPServer, node: PromptNode
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     found: list[Value | None] = []
     listener = Mock(protocol=2, push=lambda _: found.append(node.store.keys.get(b"a")))
     server.service.feeds.pubsub.subscribe(listener, SubscriptionKind.CHANNEL, [b"changes"])
@@ -353,7 +339,6 @@ def test_pipelined_publish_is_delivered_after_the_preceding_write_is_applied(
 def test_pipelined_writes_with_an_unknown_outcome_are_not_proposed_again(
     server: TCPServer, node: PromptNode
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     node.loses_leadership = True
     with connect(server) as client, client.makefile("rb") as replies:
         client.sendall(b"".join(requests("INCR a", "GET a", "INCR a", "GET a", "INCR a")))
@@ -390,7 +375,6 @@ def test_read_never_sees_a_later_write_of_its_pipeline_even_if_that_write_times_
     """The entry commits just after its proposal has timed out."""
     if any(line.startswith("EVAL") for line in lines):
         pytest.importorskip("lupa")
-    agree_on(node.store, PROGRAM.level)
     write(node.store, b"SET", b"a", b"old")
     apply = node._apply
 
@@ -412,7 +396,6 @@ def test_pipeline_larger_than_the_socket_buffers_does_not_deadlock(
     server: TCPServer, node: PromptNode, who_sends: str
 ) -> None:
     """Most client libraries send a whole pipeline before they read any reply."""
-    agree_on(node.store, PROGRAM.level)
     key, reply = b"k" * 60_000, b"$60000\r\n" + b"v" * 60_000 + b"\r\n"
     write(node.store, b"SET", key, b"v" * 60_000)
     write(node.store, b"SET", b"a", b"v" * 60_000)
@@ -473,28 +456,23 @@ def start(
     return [*clients]
 
 
-@pytest.mark.parametrize("level", [1, USERS_LEVEL, PROGRAM.level])
 def test_each_client_in_a_write_batch_gets_its_own_replies(
     server: TCPServer,
     node: PromptNode,
     clients: list[tuple[ClientConnection, socket.socket]],
-    level: int,
 ) -> None:
-    """The clients share one log entry only if the cluster's feature level allows that."""
-    agree_on(node.store, level)
-
+    """The clients share one log entry."""
     (_, first), (_, second) = start(server.service, clients)
 
     assert first.recv(1000) == f":1\r\n+OK\r\n{NO_INTEGER}\r\n".encode()
     assert second.recv(1000) == b":2\r\n$1\r\nx\r\n"
     counts = [len(decode_payload(data)[1]) for data in node.entries]
-    assert counts == ([1] * 5 if level == 1 else [5])
+    assert counts == [5]
 
 
 def test_pending_writes_report_an_unknown_outcome_when_leadership_is_lost(
     server: TCPServer, node: PromptNode, clients: list[tuple[ClientConnection, socket.socket]]
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     node.loses_leadership = True
 
     for (_, client), lines in zip(start(server.service, clients), CLIENT_COMMANDS, strict=True):
@@ -504,12 +482,10 @@ def test_pending_writes_report_an_unknown_outcome_when_leadership_is_lost(
 
 def test_queued_read_is_authorized_again_after_an_acl_change(
     server: TCPServer,
-    node: PromptNode,
     clients: list[tuple[ClientConnection, socket.socket]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The early read was authorized before the change, but shares a batch with a later read."""
-    agree_on(node.store, PROGRAM.level)
     service, batch = server.service, Batch(server.service)
     (early, _), (late, _) = clients
     waiting = Mock(has_pops_in_flight=True)
@@ -530,11 +506,9 @@ def test_queued_read_is_authorized_again_after_an_acl_change(
 
 def test_read_is_authorized_again_if_the_acl_changes_just_before_it_runs(
     server: TCPServer,
-    node: PromptNode,
     clients: list[tuple[ClientConnection, socket.socket]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     batch, client = Batch(server.service), RawClient(server)
 
     def check(run: Sequence[list[bytes]]) -> str:
@@ -554,7 +528,6 @@ def test_read_is_authorized_again_if_the_acl_changes_just_before_it_runs(
 def test_node_at_maxmemory_refuses_writes_but_allows_deletions(
     server: TCPServer, node: PromptNode
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     bytes_max = node.store.memory_bytes  # The store holds only its system keys so far.
     write(node.store, b"SET", b"a", b"1", stamp_ms=0)
     service = server.service
@@ -573,7 +546,6 @@ def test_node_at_maxmemory_refuses_writes_but_allows_deletions(
 def test_sort_and_bitfield_commands_enter_the_raft_log_only_if_they_write(
     server: TCPServer, node: PromptNode
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     client = RawClient(server)
     client.send_lines("RPUSH a 2 1", "SORT a", "SORT a STORE b", "SORT b", "BITFIELD c GET u8 0")
 
@@ -619,7 +591,6 @@ def test_refused_write_is_freed_without_the_garbage_collector(
     server: TCPServer, node: PromptNode, size_bytes: int
 ) -> None:
     """Otherwise refused requests would pile up beyond ``--max-memory`` on an overloaded node."""
-    agree_on(node.store, PROGRAM.level)
     node.refusals = 2
     gc.collect()
     gc.disable()

@@ -20,8 +20,7 @@ from kvstore.errors import BadRequestError
 from kvstore.scripts import worker_process as script_process
 from kvstore.scripts.runner import SCRIPT_BATCH_BYTES_MAX
 from kvstore.scripts.script_request import ScriptRequest
-from kvstore.version import PROGRAM
-from tests.support.in_process.prompt_node import PromptNode, agree_on
+from tests.support.in_process.prompt_node import PromptNode
 from tests.support.processes.cluster import eventually
 
 INCREMENT = "return redis.call('INCR', KEYS[1])"
@@ -31,8 +30,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def client(server: TCPServer, node: PromptNode) -> Iterator[redis.Redis]:
-    agree_on(node.store, PROGRAM.level)
+def client(server: TCPServer) -> Iterator[redis.Redis]:
     _, port = server.socket.getsockname()
     retry = Retry(NoBackoff(), 0)
     with redis.Redis(port=port, socket_timeout=60, retry=retry, decode_responses=True) as client:

@@ -19,9 +19,7 @@ from kvstore.execution.pipeline import REQUEST_COMMANDS_MAX
 from kvstore.execution.routing import ADMITTED, FAST_PATH, LOCAL, SIMPLE, THREAD, choose_route
 from kvstore.protocol.resp import encode_request
 from kvstore.state.transactions import CommandQueue
-from kvstore.version import PROGRAM
 from raft.core.limits import STEP_ITEM_BYTES_MAX
-from tests.support.in_process.prompt_node import PromptNode, agree_on
 
 COMMANDS = ("SET k v", "GET k", "INCR n", "BLPOP q 0", "EVAL return 0", "KEYS *", "PING", "NOSUCH")
 ROUTES = {
@@ -41,9 +39,8 @@ ROUTES = {
 
 
 @pytest.fixture
-def connection(server: TCPServer, node: PromptNode) -> Iterator[ClientConnection]:
+def connection(server: TCPServer) -> Iterator[ClientConnection]:
     """A connection that the server does not read from, of a client without ACL restrictions."""
-    agree_on(node.store, PROGRAM.level)
     with socket.socket() as sock:
         made = ClientConnection(sock, "a test", server.service, server.reader, Mock(), Mock())
         made.client.wire_protocol, made.client.user = "resp", default_user()

@@ -28,9 +28,8 @@ from kvstore.state.entry_payload import (
 from kvstore.state.pause import PAUSE_KEY, Pause
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import USER
-from kvstore.version import ACL_REVISION_LEVEL, ENTRY_USER_LEVEL, PROGRAM
+from kvstore.version import PROGRAM
 from raft.core.entries import Entry, EntryKind
-from raft.core.errors import OutdatedError
 from tests.raft.support.waits import eventually
 from tests.support.in_process.prompt_node import (
     RawClient,
@@ -84,7 +83,6 @@ def pause(node, *, only_writes=True):
 @pytest.fixture
 def ann(server, node):
     """Return a client that is logged in as ann, a user with all permissions."""
-    agree_on(node.store, PROGRAM.level)
     write(node.store, b"RPUSH", b"q", b"v", stamp_ms=0)
     write(node.store, b"SESSION", b"OPEN", b"7", stamp_ms=node.stamp_ms())
     set_user(node, "ann", "~* &* +@all")
@@ -303,12 +301,8 @@ READS = ["GET k", "STRLEN k", "KEYS *", "MULTI|GET k|EXEC", "WATCH k", "XREAD BL
 
 
 @pytest.mark.parametrize("how", ["entry", "snapshot"])
-@pytest.mark.parametrize("level", [ACL_REVISION_LEVEL - 1, ACL_REVISION_LEVEL])
 @pytest.mark.parametrize("lines", READS)
-def test_in_flight_read_is_refused_if_its_permission_is_revoked(
-    server, node, before, lines, level, how
-):
-    agree_on(node.store, level)
+def test_in_flight_read_is_refused_if_its_permission_is_revoked(server, node, before, lines, how):
     write(node.store, b"XADD", b"x", b"1-1", b"f", b"v", stamp_ms=0)
     set_user(node, "ann", "~* +@all")
     node.save_state()
@@ -445,48 +439,11 @@ def test_acl_and_config_changes_wait_for_a_running_script(ann, server, node, lin
 # ---- Below ACL_REVISION_LEVEL ----
 
 
-def test_acl_change_also_applies_to_pending_writes_during_a_rolling_upgrade(
-    server, node, monkeypatch
-):
-    """The ACL changes while ``applied_index`` still points to the previous entry."""
-    agree_on(node.store, ACL_REVISION_LEVEL - 1)
-    admitted_at = node.store.applied_index
-    monkeypatch.setattr("kvstore.persistence.state_machine.STEP_S_MAX", -1.0)
-
-    with client_of(server) as client:
-        client.acl_setuser("ann", enabled=True)
-
-    assert node.driver.tracker.min_admitted_index == admitted_at + 1
-
-
-def test_write_authorized_under_outdated_acl_rules_is_refused_during_a_rolling_upgrade(
-    server, node, monkeypatch
-):
-    agree_on(node.store, ACL_REVISION_LEVEL - 1)
-    proposed, stale = [], node.store.acl_revision
-    set_user(node, "ann", "+get")
-    monkeypatch.setattr(node, "propose_later", lambda data, _, **how: proposed.append((data, how)))
-    writes = [(IN_DATABASE[0], [b"INCR", b"n"])]
-
-    with pytest.raises(OutdatedError):
-        server.service.proposer.propose_later(writes, print, acl_revision=stale)
-    server.service.proposer.propose_later(writes, print, acl_revision=node.store.acl_revision)
-
-    [([payload], how)] = proposed
-    assert payload_acl_revision(payload) is None
-    assert how["admitted_index"] == node.store.applied_index
-
-
-@pytest.mark.parametrize("level", [ENTRY_USER_LEVEL - 1, ENTRY_USER_LEVEL])
-def test_user_name_is_recorded_in_log_entries_only_after_all_members_are_upgraded(
-    server, node, level
-):
-    agree_on(node.store, level)
-
+def test_log_entry_records_the_name_of_its_user(server, node):
     with client_of(server) as client:
         client.set("k", "v" * 600_000)
 
-    assert payload_user(node.entries[-1]) == (b"default" if level == ENTRY_USER_LEVEL else b"")
+    assert payload_user(node.entries[-1]) == b"default"
 
 
 # ---- Entries ----

@@ -87,8 +87,7 @@ def race(node, monkeypatch, lines, times=1):
 
 
 @pytest.fixture
-def client(server, node):
-    agree_on(node.store, PROGRAM.level)
+def client(server):
     with RespConnection(server.socket.getsockname()) as connection:
         yield connection
 

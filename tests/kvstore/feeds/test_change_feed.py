@@ -24,9 +24,8 @@ from kvstore.protocol.replies import Reply
 from kvstore.settings.address import Address
 from kvstore.state.memory_budget import RECENT_BYTES_MAX
 from kvstore.state.system_keys import CHANGES_KEPT
-from kvstore.version import PROGRAM
 from tests.raft.support.waits import eventually
-from tests.support.in_process.prompt_node import PromptNode, agree_on
+from tests.support.in_process.prompt_node import PromptNode
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, LineConnection, RespConnection
 from tests.support.states import write
 
@@ -56,7 +55,6 @@ class WatcherConnection(LineConnection):
 
 @pytest.fixture
 def writer(node: PromptNode, server: TCPServer) -> Iterator[RespConnection]:
-    agree_on(node.store, PROGRAM.level)
     # Every new cluster begins with this entry, which sets its first revision.
     write(node.store, b"RENEW", b"1000", stamp_ms=0)
     with RespConnection(server.socket.getsockname()) as connection:

@@ -13,9 +13,8 @@ from kvstore.commands.follow_messages import DELETED_TYPE, FIELDS_PER_KEY
 from kvstore.connections.listener import TCPServer
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
-from kvstore.version import PROGRAM
 from tests.compatibility.redis_replies.histories import HistoryGenerator
-from tests.support.in_process.prompt_node import PromptNode, agree_on
+from tests.support.in_process.prompt_node import PromptNode
 from tests.support.processes.cluster import RespConnection
 from tests.support.states import write
 
@@ -88,7 +87,6 @@ def test_change_feed_client_ends_up_with_current_values_wherever_it_resumes(
 ) -> None:
     """One watcher stays connected, some resume at random revisions, and one starts from scratch."""
     random = Random(seed)
-    agree_on(node.store, PROGRAM.level)
     # Every new cluster begins with this entry, which sets its first revision.
     write(node.store, b"RENEW", b"1000", stamp_ms=0)
     with ExitStack() as stack:

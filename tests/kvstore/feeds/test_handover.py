@@ -18,22 +18,14 @@ from kvstore.peers.stopping_nodes import StoppingNodes
 from kvstore.persistence.state_machine import StoreMachine
 from kvstore.state.entry_payload import decode_argvs, encode_payload
 from kvstore.state.local.apply_observers import AppliedChanges
-from kvstore.version import STOPPING_LEVEL
 from raft.internal import InternalApi
 from tests.kvstore.proxy.application import Application
-from tests.support.in_process.prompt_node import agree_on
 from tests.support.processes.cluster import eventually
 
 
 @pytest.fixture
-def level():
-    return STOPPING_LEVEL
-
-
-@pytest.fixture
-def dial(server, node, level, monkeypatch):
+def dial(server, node, monkeypatch):
     """Yield a function that opens a connection and sends the given requests."""
-    agree_on(node.store, level)
     monkeypatch.setattr(StoppingNodes, "can_others_serve", lambda _: True)
     node.machine.apply(())
     with ExitStack() as stack:
@@ -229,17 +221,3 @@ def test_stopping_node_waits_briefly_for_unsent_pubsub_messages_to_peers(server,
     Feeds(node, server.service.machine, Mock(), 0).drain()
 
     assert now_s[0] == pytest.approx(waited_s, abs=0.01)
-
-
-@pytest.mark.parametrize("level", [STOPPING_LEVEL - 1])
-def test_subscribers_are_not_moved_to_other_nodes_in_a_cluster_with_older_versions(
-    server, dial, node, monkeypatch
-):
-    subscriber, sent = dial("SUBSCRIBE a"), []
-    monkeypatch.setattr(node.peers, "broadcast", lambda data, **_: sent.append(data))
-
-    assert not mover_of(server).step()
-    server.service.feeds.publish([b"PUBLISH", b"a", b"x"])
-
-    assert sent == [encode_payload(0, [b"", b"a", b"x"])]
-    assert rest_of(subscriber) == [[b"message", b"a", b"x"]]

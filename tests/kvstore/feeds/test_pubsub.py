@@ -12,8 +12,7 @@ from kvstore.connections.listener import TCPServer
 from kvstore.errors import TooLargeError
 from kvstore.feeds.pubsub import PubSub, SubscriptionKind
 from kvstore.protocol.keyless_command_checks import CHANNEL_BYTES_MAX
-from kvstore.version import PROGRAM
-from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, RawClient, client_of
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, LineConnection
 
 
@@ -168,7 +167,6 @@ def test_publish_inside_a_transaction_reaches_subscribers(
     node: PromptNode, server: TCPServer
 ) -> None:
     """Celery stores a task's result and announces it in one transaction."""
-    agree_on(node.store, PROGRAM.level)
     subscriber, client = RawClient(server), RawClient(server)
     subscriber.send_lines("SUBSCRIBE a")
     subscriber.expect("*3 $9 subscribe $1 a :1")

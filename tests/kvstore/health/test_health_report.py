@@ -14,10 +14,9 @@ from kvstore.health.reports import NodeReport
 from kvstore.peers.health_monitor import PeerReport
 from kvstore.service.health_report import HealthReport, health_report
 from kvstore.text import manual_links
-from kvstore.version import PROGRAM
 from raft.status import Alarm, AlarmKind
 from tests.kvstore.server_commands.test_advertised_master import as_learner, member, status_of
-from tests.support.in_process.prompt_node import agree_on, client_of
+from tests.support.in_process.prompt_node import client_of
 
 # The status of node2, a healthy secondary in a cluster that node1 leads.
 READY = replace(status_of(me=2), is_voter=True, has_caught_up=True, voters=3, failures_tolerated=1)
@@ -125,7 +124,6 @@ def test_status_reports_lower_fault_tolerance_while_a_member_is_unresponsive():
 def test_warning_about_low_memory_ignores_keys_that_can_be_evicted(
     server, node, clock, ttl_s, codes
 ):
-    agree_on(node.store, PROGRAM.level)
     with client_of(server) as client:
         client.config_set("maxmemory", 100_000, "maxmemory-policy", "volatile-lru")
         client.set("page", "x", ex=999)

@@ -22,12 +22,11 @@ from kvstore.protocol.slot_map import SLOTS, Shard, ShardNode
 from kvstore.settings.parsing import parse_settings
 from kvstore.state.migration import MIGRATION_KEY, MigrationState
 from kvstore.state.system_keys import USER
-from kvstore.version import PROGRAM
 from raft.core.membership import Identity
 from raft.status import NodeStatus
 from raft.transport.tls import Certificates
 from tests.raft.support.certificates import make_certificates
-from tests.support.in_process.prompt_node import PromptNode, agree_on, serving
+from tests.support.in_process.prompt_node import PromptNode, serving
 from tests.support.states import write
 
 ME = Identity("c", "m", "node1")
@@ -240,7 +239,6 @@ def test_https_change_feed_sends_only_keys_that_the_user_may_read(
     ann = base64.b64encode(b"ann:secret").decode()
     with http_port(tmp_path, *flags) as port:
         assert port.service is not None
-        agree_on(port.service.store, PROGRAM.level)
         user = with_rules(new_user("ann"), (b"on", b">secret", b"~a*", b"+follow"))
         write(port.service.store, b"SYSTEM", USER + b"ann", b"0", user.text.encode())
         host, number = port.socket.getsockname()
@@ -263,7 +261,6 @@ def test_http_change_feed_closes_if_its_user_is_deleted_just_after_login(
     with http_port(tmp_path) as port:
         service = port.service
         assert service is not None
-        agree_on(service.store, PROGRAM.level)
         user = with_rules(new_user("ann"), (b"on", b">secret", b"~*", b"+follow"))
         write(service.store, b"SYSTEM", USER + b"ann", b"0", user.text.encode())
 
@@ -284,7 +281,6 @@ def test_http_change_feed_closes_if_its_user_is_deleted_just_after_login(
 
 def test_change_feed_sends_no_body_for_the_http_head_method(port: HttpServer) -> None:
     assert port.service is not None
-    agree_on(port.service.store, PROGRAM.level)
     with socket.create_connection(port.socket.getsockname(), timeout=30.0) as there:
         there.sendall(b"HEAD /changes?keys=a HTTP/1.0\r\nHost: localhost\r\n\r\n")
         assert there.makefile("rb").read().endswith(b"\r\n\r\n"), "there is no body"
@@ -308,7 +304,6 @@ def test_http_change_feed_answers_503_after_a_migration_to_redis_cluster(
     guarded: HttpServer,
 ) -> None:
     assert guarded.service is not None
-    agree_on(guarded.service.store, PROGRAM.level)
     moved = MigrationState(shards=[Shard(0, SLOTS - 1, [ShardNode("10.0.0.1", 7001)])]).encode()
     write(guarded.service.store, b"SYSTEM", MIGRATION_KEY, b"0", moved)
 
@@ -318,7 +313,6 @@ def test_http_change_feed_answers_503_after_a_migration_to_redis_cluster(
 def add_user(port: HttpServer, rules: str) -> dict[str, str]:
     """Create the user ann, and return the headers of her login."""
     assert port.service is not None
-    agree_on(port.service.store, PROGRAM.level)
     ann = with_rules(new_user("ann"), [b"on", b">pw", *rules.encode().split()])
     write(port.service.store, b"SYSTEM", USER + b"ann", b"0", ann.stored_text.encode())
     return login("pw", "ann")

@@ -19,10 +19,8 @@ from kvstore.http import command_route
 from kvstore.http.server import HttpServer
 from kvstore.service.service import Service
 from kvstore.state.system_keys import USER
-from kvstore.version import PROGRAM
 from tests.kvstore.http.test_access import answer, ask, http_port, login
 from tests.raft.support.clock import SteppedClock
-from tests.support.in_process.prompt_node import agree_on
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.states import write
 
@@ -30,7 +28,6 @@ from tests.support.states import write
 @pytest.fixture(scope="module")
 def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpServer]:
     with http_port(tmp_path_factory.mktemp("node")) as port:
-        agree_on(service_of(port).store, PROGRAM.level)
         yield port
 
 

@@ -17,10 +17,9 @@ from kvstore.data.rdb.rdb_file_reader import read_records
 from kvstore.persistence import rdb_writer
 from kvstore.persistence.snapshots import SnapshotReader
 from kvstore.settings.value_types import parse_save_points
-from kvstore.version import PROGRAM
 from raft.core.errors import NoLeaderError
 from tests.raft.support.clock import SteppedClock
-from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of, serving
+from tests.support.in_process.prompt_node import PromptNode, client_of, serving
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.states import write
 
@@ -28,7 +27,6 @@ from tests.support.states import write
 @pytest.fixture
 def server(clock: SteppedClock, node: PromptNode, tmp_path: Path) -> Iterator[TCPServer]:
     with serving(node, tmp_path, "--data-dir", str(tmp_path), clock=clock) as server:
-        agree_on(node.store, PROGRAM.level)
         yield server
 
 

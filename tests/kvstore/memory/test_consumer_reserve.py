@@ -9,9 +9,8 @@ import redis
 
 from kvstore.health.codes import Code
 from kvstore.memory.consumer_reserve import DISK_GROWTH_BYTES
-from kvstore.version import PROGRAM
 from raft.core.messages import DiskSpace
-from tests.support.in_process.prompt_node import agree_on, client_of
+from tests.support.in_process.prompt_node import client_of
 from tests.support.sampling import sample
 from tests.support.states import write, write_lines
 
@@ -27,8 +26,7 @@ def resource(request):
 
 
 @pytest.fixture
-def r(server, node):
-    agree_on(node.store, PROGRAM.level)
+def r(server):
     with client_of(server) as client:
         yield client
 

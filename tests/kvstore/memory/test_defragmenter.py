@@ -21,7 +21,7 @@ from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from tests.compatibility.redis_replies.histories import random_writes
 from tests.raft.support.clock import SteppedClock
-from tests.support.in_process.prompt_node import agree_on, client_of
+from tests.support.in_process.prompt_node import client_of
 from tests.support.states import NOW, apply_one, small_blocks, state, write
 
 MIB = 1 << 20
@@ -66,7 +66,6 @@ def test_defragmentation_between_writes_changes_no_reply_or_saved_data(monkeypat
 
 
 def test_purging_memory_defragments_every_kind_of_stored_object(server, node):
-    agree_on(node.store, PROGRAM.level)
     keys = node.store.keys
 
     def list_objects():

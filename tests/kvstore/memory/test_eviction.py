@@ -16,8 +16,7 @@ from kvstore.persistence.state_machine import commands_in
 from kvstore.settings.config import MemoryPolicy
 from kvstore.state.entry_payload import inline_envelope
 from kvstore.state.store import KeyValueStore
-from kvstore.version import PROGRAM
-from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, client_of
 from tests.support.states import NOW, read_one, write, write_lines
 
 KEYS = 1000
@@ -236,7 +235,6 @@ def test_lru_eviction_spares_keys_in_use_during_a_defragmentation() -> None:
 def test_eviction_keeps_data_near_maxmemory_under_continuous_writes(
     node: PromptNode, server: TCPServer
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     with client_of(server) as client:
         client.config_set("maxmemory", 1_000_000, "maxmemory-policy", "allkeys-lru")
         client.set("hot", "1")
@@ -257,7 +255,6 @@ def test_primary_evicts_enough_for_the_writes_that_other_nodes_forward(
     node: PromptNode, server: TCPServer
 ) -> None:
     """Secondaries evict nothing themselves, so their writes could fill the primary's memory."""
-    agree_on(node.store, PROGRAM.level)
     with client_of(server) as client:
         client.config_set("maxmemory", 1_000_000, "maxmemory-policy", "allkeys-lru")
     for number in range(2000):
@@ -269,10 +266,7 @@ def test_primary_evicts_enough_for_the_writes_that_other_nodes_forward(
     assert 250 <= len(server.service.memory.due_evictions(200)) <= 275, "what is done without them"
 
 
-def test_writes_are_refused_at_maxmemory_when_no_key_is_evictable(
-    node: PromptNode, server: TCPServer
-) -> None:
-    agree_on(node.store, PROGRAM.level)
+def test_writes_are_refused_at_maxmemory_when_no_key_is_evictable(server: TCPServer) -> None:
     with client_of(server) as client:
         client.config_set("maxmemory", 1000, "maxmemory-policy", "volatile-lru")
         client.set("a", "1" * 1000)
@@ -288,7 +282,6 @@ def test_writes_are_refused_at_maxmemory_when_no_key_is_evictable(
 def test_expired_keys_are_deleted_to_make_room_even_when_eviction_is_off(
     node: PromptNode, server: TCPServer
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     names = [b"%d" % number for number in range(1700)]
     for name in names:
         write(node.store, b"SET", name, b"v", b"PX", b"1", stamp_ms=0)
@@ -308,7 +301,6 @@ def test_expired_keys_are_deleted_to_make_room_even_when_eviction_is_off(
 def test_write_above_maxmemory_is_refused_if_expired_keys_would_free_too_little(
     node: PromptNode, server: TCPServer
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     write(node.store, b"SET", b"old", b"v", b"PX", b"1", stamp_ms=0)
     write(node.store, b"HSET", b"long", b"f", b"v" * 10_000, b"g", b"v")
     write(node.store, b"HPEXPIRE", b"long", b"1", b"FIELDS", b"1", b"g", stamp_ms=0)
@@ -322,7 +314,6 @@ def test_write_above_maxmemory_is_refused_if_expired_keys_would_free_too_little(
 def test_lowering_maxmemory_evicts_down_to_the_limit_without_writes(
     node: PromptNode, server: TCPServer
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     for number in range(60):
         write(node.store, b"SET", b"%d" % number, b"v" * 100_000)
     with client_of(server) as client:
@@ -338,7 +329,6 @@ def test_no_key_is_evicted_while_a_migration_has_stopped_writes(
     node: PromptNode, server: TCPServer
 ) -> None:
     """EVICT is refused during a migration's pause, so endless retries would fill the disk."""
-    agree_on(node.store, PROGRAM.level)
     write(node.store, b"SET", b"k", b"v" * 100_000)
     with client_of(server) as client:
         client.config_set("maxmemory", 10_000, "maxmemory-policy", "allkeys-lru")
@@ -356,7 +346,6 @@ def test_expired_keys_are_not_deleted_while_writes_are_paused(
     node: PromptNode, server: TCPServer
 ) -> None:
     """Redis pauses expiry too, so that a replica can catch up."""
-    agree_on(node.store, PROGRAM.level)
     write(node.store, b"SET", b"old", b"v", b"PX", b"1", stamp_ms=0)
     server.service.pause_clients(60_000, only_writes=True)
 

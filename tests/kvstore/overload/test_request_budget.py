@@ -18,11 +18,10 @@ from kvstore.overload.request_budget import (
 )
 from kvstore.protocol.replies import ChunkedBytes
 from kvstore.state.store import READ_MAX
-from kvstore.version import PROGRAM
 from raft.util.clock import Clock
 from tests.raft.support.clock import ManualLoop
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
-from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import client_of
 
 
 class Limited:
@@ -144,9 +143,8 @@ def test_long_reply_is_built_only_after_earlier_long_replies_are_sent(limited: L
 
 
 def test_large_request_that_waits_for_memory_does_not_block_small_requests(
-    server: TCPServer, node: PromptNode
+    server: TCPServer,
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     service = server.service
     service.apply_settings(replace(service.settings, memory_bytes_max=256 << 20))
     lane = service.request_budget.lane("", 0)
@@ -163,10 +161,7 @@ def test_large_request_that_waits_for_memory_does_not_block_small_requests(
 
 
 @pytest.mark.slow
-def test_large_lrange_waits_while_the_reply_memory_budget_is_full(
-    server: TCPServer, node: PromptNode
-) -> None:
-    agree_on(node.store, PROGRAM.level)
+def test_large_lrange_waits_while_the_reply_memory_budget_is_full(server: TCPServer) -> None:
     service = server.service
     service.apply_settings(replace(service.settings, memory_bytes_max=256 << 20))
     lane = service.request_budget.replies

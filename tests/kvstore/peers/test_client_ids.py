@@ -11,10 +11,9 @@ from kvstore.peers.client_ids import FALLBACK_START_RANGE, ClientIdGenerator
 from kvstore.state.internal_entries import due_node_numbers_entry
 from kvstore.state.node_numbers import NODE_NUMBERS_MAX, assign_node_numbers, decode_node_numbers
 from kvstore.state.system_keys import NODE_NUMBERS
-from kvstore.version import NODE_NUMBERS_LEVEL
 from raft.apply.cluster_clock import ClusterClock
 from raft.core.membership import Member, Membership
-from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, client_of
 from tests.support.states import write
 
 NOW_MS = 1_800_000_000_000
@@ -145,15 +144,12 @@ def test_extra_members_get_no_range_of_client_ids_once_all_ranges_are_taken() ->
 
 
 @pytest.mark.usefixtures("server")
-def test_client_id_ranges_are_assigned_only_after_all_members_are_upgraded(
+def test_client_id_range_is_assigned_once(
     node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     membership = Membership((Member("m", "node1", "h", 1, 2, voter=True),))
     monkeypatch.setattr(PromptNode, "membership", membership)
-    agree_on(node.store, NODE_NUMBERS_LEVEL - 1)
-    assert not due_node_numbers_entry(node, node.store)
 
-    agree_on(node.store, NODE_NUMBERS_LEVEL)
     node.propose(due_node_numbers_entry(node, node.store))
 
     assert decode_node_numbers(node.store.system_value(NODE_NUMBERS)) == {"m": 0}
@@ -163,7 +159,6 @@ def test_client_id_ranges_are_assigned_only_after_all_members_are_upgraded(
 def test_client_id_encodes_the_number_of_the_node_that_issued_it(
     node: PromptNode, server: TCPServer
 ) -> None:
-    agree_on(node.store, NODE_NUMBERS_LEVEL)
     with client_of(server) as early:
         early_id = early.client_id()
         write(node.store, b"SYSTEM", NODE_NUMBERS, b"0", b'{"m": 4}')

@@ -14,8 +14,7 @@ from kvstore.protocol.keyspace_events import (
     format_event_classes,
     parse_event_classes,
 )
-from kvstore.version import PROGRAM
-from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on
+from tests.support.in_process.prompt_node import RawClient
 
 
 @pytest.mark.parametrize(
@@ -136,10 +135,7 @@ REDIS: list[tuple[str, str]] = [
 ]
 
 
-def test_commands_send_the_same_keyspace_events_as_in_redis(
-    node: PromptNode, server: TCPServer
-) -> None:
-    agree_on(node.store, PROGRAM.level)
+def test_commands_send_the_same_keyspace_events_as_in_redis(server: TCPServer) -> None:
     client = RawClient(server, 3)
     client.send_lines("CONFIG SET notify-keyspace-events KAn", "PSUBSCRIBE __key*", "ECHO .")
     client.expect("+OK >3 $10 psubscribe $6 __key* :1 $1 .")
@@ -152,10 +148,7 @@ def test_commands_send_the_same_keyspace_events_as_in_redis(
             assert line[:1] not in b"->", (request, line)
 
 
-def test_keyspace_events_of_one_log_entry_reach_a_subscriber_in_one_push(
-    node: PromptNode, server: TCPServer
-) -> None:
-    agree_on(node.store, PROGRAM.level)
+def test_keyspace_events_of_one_log_entry_reach_a_subscriber_in_one_push(server: TCPServer) -> None:
     client = RawClient(server, 3)
     client.send_lines("CONFIG SET notify-keyspace-events KA", "PSUBSCRIBE __key*", "ECHO .")
     client.expect("+OK >3 $10 psubscribe $6 __key* :1 $1 .")

@@ -27,9 +27,8 @@ from kvstore.execution.request_stats import record_arrival
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Encoded, join_encoded
 from kvstore.service.service import Service
-from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock, step_loop
-from tests.support.in_process.prompt_node import PromptNode, agree_on, serving
+from tests.support.in_process.prompt_node import PromptNode, serving
 
 PASSWORD: Final = "a-password-for-tests"
 _FIRST_ID: Final = 2**61
@@ -75,7 +74,6 @@ def driven_node(directory: Path, *, has_password: bool = False) -> Iterator[Driv
         serving(node, directory, clock=clock) as server,
         patch("secrets.randbelow", lambda _: next(ids)),
     ):
-        agree_on(node.store, PROGRAM.level)
         driven = DrivenNode(server.service, clock, near)
         if has_password:
             replies = driven.ask(f"ACL SETUSER default resetpass >{PASSWORD}", f"AUTH {PASSWORD}")

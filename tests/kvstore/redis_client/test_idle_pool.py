@@ -13,15 +13,12 @@ import pytest
 import kvstore.redis
 import kvstore.redis.asyncio
 from kvstore.connections.listener import TCPServer
-from kvstore.version import PROGRAM
-from tests.support.in_process.prompt_node import PromptNode, agree_on
 
 IDLE_COUNT = 10
 
 
 @pytest.fixture
-def port(server: TCPServer, node: PromptNode) -> int:
-    agree_on(node.store, PROGRAM.level)
+def port(server: TCPServer) -> int:
     return server.socket.getsockname()[1]
 
 

@@ -45,9 +45,8 @@ def store() -> KeyValueStore:
 
 @pytest.mark.slow
 def test_script_that_is_rerun_after_a_failover_does_not_affect_the_next_script(
-    server: TCPServer, node: PromptNode
+    server: TCPServer,
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     ends: SimpleQueue[Outcome] = SimpleQueue()
 
     def job(name: bytes) -> ScriptRequest:
@@ -291,7 +290,7 @@ def test_secondary_tells_the_primary_when_a_client_is_monitoring_scripts(level: 
 def test_pending_script_gets_an_unknown_outcome_when_a_snapshot_is_installed(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agree_on(node.store, SCRIPT_MESSAGES_LEVEL - 1)
+    monkeypatch.setattr("kvstore.scripts.forwarded.MESSAGE_BYTES_MAX", 0)
     jobs = server.service.forwarded_scripts
     monkeypatch.setattr(jobs._by_log, "_submit", lambda _: None)
     ends: SimpleQueue[Outcome] = SimpleQueue()

@@ -474,7 +474,6 @@ def test_forwarded_scripts_are_resent_in_messages_of_bounded_size(primary, secon
 
 @pytest.mark.slow
 def test_only_the_writes_of_a_forwarded_script_enter_the_raft_log(server, node, monkeypatch):
-    agree_on(node.store, PROGRAM.level)
     forward_scripts_to_itself(server, monkeypatch)
 
     with client_of(server) as client:
@@ -488,7 +487,6 @@ def test_only_the_writes_of_a_forwarded_script_enter_the_raft_log(server, node, 
 
 @pytest.mark.slow
 def test_forwarded_script_can_write_only_in_the_term_in_which_it_ran(server, node, monkeypatch):
-    agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr(node, "propose_later", propose := Mock(wraps=node.propose_later))
 
     with client_of(server) as client:

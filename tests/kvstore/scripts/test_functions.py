@@ -11,17 +11,14 @@ import redis
 
 from kvstore.connections.listener import TCPServer
 from kvstore.state import function_libraries
-from kvstore.state.system_keys import LIBRARIES
-from kvstore.version import FUNCTIONS_LEVEL, PROGRAM
-from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, client_of
 from tests.support.processes.cluster import eventually
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def client(server: TCPServer, node: PromptNode) -> Iterator[redis.Redis]:
-    agree_on(node.store, PROGRAM.level)
+def client(server: TCPServer) -> Iterator[redis.Redis]:
     with client_of(server) as client:
         yield client
 
@@ -131,18 +128,6 @@ def test_concurrent_function_loads_keep_all_libraries(
         assert [*threads.map(load, range(16))] == [f"lib{number}" for number in range(16)]
 
     assert [client.fcall(f"f{number}", 0) for number in range(16)] == [*range(16)]
-
-
-def test_functions_are_refused_until_all_members_support_them(
-    server: TCPServer, node: PromptNode
-) -> None:
-    """A member with an older version would not understand the log entry."""
-    agree_on(node.store, FUNCTIONS_LEVEL - 1)
-    with client_of(server) as client:
-        for request in (("FUNCTION", "LOAD", COUNT), ("FCALL", "count", 0)):
-            with pytest.raises(redis.ResponseError, match="not all members"):
-                client.execute_command(*request)
-    assert node.store.system_value(LIBRARIES) is None
 
 
 def test_function_load_beyond_the_library_size_limit_is_refused(

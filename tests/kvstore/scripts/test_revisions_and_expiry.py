@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.version import COMMAND_REVISIONS_LEVEL, PROGRAM
-from tests.support.in_process.prompt_node import agree_on, client_of
+from tests.support.in_process.prompt_node import client_of
 
 pytestmark = pytest.mark.slow
 
@@ -32,9 +32,8 @@ LOOKS = [
 ]
 
 
-def fill(server, node, clock, level=PROGRAM.level):
+def fill(server, node, clock):
     """Return a client of a store with a key and a field that expired after the last entry."""
-    agree_on(node.store, level)
     r = client_of(server)
     r.mset({"a": 1, "b": 1})
     r.sadd("set", *range(100))
@@ -72,7 +71,7 @@ def test_each_write_of_a_script_has_its_own_version(server, node, clock):
 @pytest.mark.parametrize("commands", ODD_COMMANDS)
 def test_worker_and_nodes_count_revisions_alike(server, node, clock, commands, level):
     """The revision is the version that a script sees, and it also seeds SPOP."""
-    r = fill(server, node, clock, level)
+    r = fill(server, node, clock)
     script = f"""{commands}
         local popped = redis.call('SPOP', 'set', 50)
         return {{popped, redis.call('GETS', 'set')[2]}}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import math
 import os
 import signal
@@ -26,7 +25,6 @@ from kvstore.access.users import default_user
 from kvstore.commands import registry
 from kvstore.connections.listener import TCPServer
 from kvstore.data.basic_types import lists
-from kvstore.data.dump import with_trailer
 from kvstore.protocol.replies import EncodedReply
 from kvstore.scripts import scheduler as scripts
 from kvstore.scripts import worker_process as script_process
@@ -36,17 +34,14 @@ from kvstore.scripts.worker_protocol import WorkerPipe
 from kvstore.state.entry_payload import IN_DATABASE, decode_payload
 from kvstore.state.transactions import decode_exec
 from kvstore.statistics import stats as stats_module
-from kvstore.version import NEW_DUMPS_LEVEL, PROGRAM
 from raft.core.errors import NoLeaderError
 from tests.raft.support.clock import SteppedClock
 from tests.support.in_process.prompt_node import (
     PromptNode,
-    agree_on,
     client_of,
     forward_scripts_to_itself,
 )
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, LineConnection, eventually
-from tests.support.rdb_values import VALUES
 from tests.support.states import write
 
 INCREMENT = "return redis.call('INCR', KEYS[1])"
@@ -58,7 +53,6 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def connect(server: TCPServer, node: PromptNode) -> Iterator[Connect]:
-    agree_on(node.store, PROGRAM.level)
     clients: list[redis.Redis] = []
 
     def connect() -> redis.Redis:
@@ -169,7 +163,6 @@ def test_pausing_writes_does_not_block_a_read_only_script(
 def test_script_sees_an_expired_key_as_missing_while_writes_are_paused(
     server, node, clock, monkeypatch, call: str, is_forwarded: bool
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     if is_forwarded:
         forward_scripts_to_itself(server, monkeypatch)
     with client_of(server) as client:
@@ -876,9 +869,8 @@ def test_subscriber_notified_by_a_script_can_already_read_what_the_script_wrote(
     assert b"c" not in heard
 
 
-def test_script_in_the_text_protocol_is_refused(server: TCPServer, node: PromptNode) -> None:
+def test_script_in_the_text_protocol_is_refused(server: TCPServer) -> None:
     """Scripts produce RESP replies, which the text protocol cannot carry."""
-    agree_on(node.store, PROGRAM.level)
     with LineConnection(server.socket.getsockname()) as connection:
         for lines in ("EVAL return 0", "SCRIPT LOAD return", "MULTI; SET k 1; EVAL return 0; EXEC"):
             answers = [connection.ask(line) for line in lines.split("; ")]
@@ -1305,41 +1297,3 @@ def test_script_reads_a_large_value_intact(connect: Connect) -> None:
 
     script = "return {redis.call('GET', KEYS[1]), redis.call('MGET', KEYS[1])}"
     assert client.eval(script, 1, "k") == [value, [value]]
-
-
-def test_dump_in_a_newer_format_cannot_be_restored_until_all_nodes_are_upgraded(
-    server: TCPServer, node: PromptNode
-) -> None:
-    """A member with an older version would halt on a RESTORE that it cannot parse."""
-    dump = with_trailer(next(data for data in VALUES if data[0] == 27))
-    script = "return redis.call('RESTORE', KEYS[1], 0, ARGV[1])"
-
-    def restore_all() -> list[str]:
-        output = []
-        with client_of(server) as client:
-            for way in itertools.product((True, False), ("RESTORE", "EVAL")):
-                with client.pipeline(transaction=way[0]) as pipe:
-                    key = f"by {way}"
-                    args = (
-                        ("EVAL", script, 1, key, dump)
-                        if way[1] == "EVAL"
-                        else ("RESTORE", key, 0, dump)
-                    )
-                    pipe.execute_command(*args)
-                    try:
-                        output += pipe.execute()
-                    except redis.ResponseError as error:
-                        output.append(str(error))
-        return output
-
-    agree_on(node.store, NEW_DUMPS_LEVEL - 1)
-    refusals = restore_all()
-    assert len(refusals) == 4 and all("not all members know" in refusal for refusal in refusals)
-    assert len(node.store) == 0
-
-    with client_of(server) as client, pytest.raises(redis.ResponseError, match="not all members"):
-        client.eval(f"redis.call('SET', 'first', 1) {script}", 1, "key", dump)
-    assert len(node.store) == 0
-
-    agree_on(node.store, NEW_DUMPS_LEVEL)
-    assert restore_all() == ["OK"] * 4

@@ -14,7 +14,7 @@ from kvstore.scripts.script_cache import sha_of
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import SCRIPT
 from kvstore.version import PROGRAM
-from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import agree_on, client_of
 from tests.support.processes.cluster import SHORT_TIMERS, Cluster
 from tests.support.processes.older_server import older_program
 from tests.support.states import flush, load, open_db, write
@@ -31,9 +31,8 @@ def script(text: str) -> tuple[str, str]:
 
 @pytest.mark.slow
 def test_explicitly_loaded_script_still_runs_after_a_node_clears_its_script_cache(
-    server: TCPServer, node: PromptNode
+    server: TCPServer,
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     code, sha = script("loaded")
     other, other_sha = script("sent")
     with client_of(server) as client:
@@ -53,10 +52,7 @@ def test_explicitly_loaded_script_still_runs_after_a_node_clears_its_script_cach
 
 
 @pytest.mark.slow
-def test_script_load_rejects_a_script_with_a_syntax_error(
-    server: TCPServer, node: PromptNode
-) -> None:
-    agree_on(node.store, PROGRAM.level)
+def test_script_load_rejects_a_script_with_a_syntax_error(server: TCPServer) -> None:
     code = b"return ("
     with client_of(server) as client:
         with pytest.raises(Exception, match="Error compiling script"):
@@ -66,9 +62,8 @@ def test_script_load_rejects_a_script_with_a_syntax_error(
 
 @pytest.mark.slow
 def test_script_load_evicts_the_oldest_scripts_at_the_limit(
-    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+    server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr("kvstore.server_commands.script_commands.SCRIPTS_MAX", 2)
     with client_of(server) as client:
         names = [client.script_load(script(text)[0]) for text in ("a", "b", "", "c")]

@@ -102,7 +102,6 @@ def _replayed(entries: list[bytes]) -> dict[str, list[tuple[list[str], object]]]
 def test_replaying_the_raft_log_reproduces_the_results_of_scripts(
     server: TCPServer, node: PromptNode
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     reported: dict[str, list[tuple[list[str], object]]] = {}
 
     def run(number: int) -> None:

@@ -26,11 +26,10 @@ from kvstore.state.entry_payload import IN_DATABASE, Write
 from kvstore.state.local.slow_log import SlowLog
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import ReadVersion, Watched
-from kvstore.version import PROGRAM
 from raft.core.errors import NoLeaderError
 from raft.requests.pending import PendingRequest
 from tests.raft.support.clock import SteppedClock
-from tests.support.in_process.prompt_node import PromptNode, agree_on
+from tests.support.in_process.prompt_node import PromptNode
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster, RespConnection, eventually
 from tests.support.states import write
 
@@ -307,11 +306,8 @@ def test_secondary_without_a_working_script_worker_forwards_all_scripts(
 
 
 @pytest.fixture
-def forwarded(
-    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
-) -> SimpleQueue[ScriptRequest]:
+def forwarded(server: TCPServer, monkeypatch: pytest.MonkeyPatch) -> SimpleQueue[ScriptRequest]:
     """Return a queue of the script requests that the server has forwarded to the primary."""
-    agree_on(node.store, PROGRAM.level)
     jobs: SimpleQueue[ScriptRequest] = SimpleQueue()
     tried = server.service.speculative_runner
     monkeypatch.setattr(tried, "_forward", lambda some: [*map(jobs.put, some)])

@@ -26,7 +26,7 @@ from kvstore.state.entry_payload import NO_ENVELOPE, decode_payload
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM
-from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, client_of
 from tests.support.sampling import sample
 from tests.support.states import NOW, read_one, write
 
@@ -594,9 +594,8 @@ def test_script_worker_prefetches_only_a_few_large_values_at_a_time() -> None:
     ],
 )
 def test_script_deletes_many_keys_with_few_round_trips_to_the_server(
-    names: str, server: TCPServer, node: PromptNode
+    names: str, server: TCPServer
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     jobs = [b"job-%x" % (at * 7919**3) for at in range(1, 1000)]
     code = f"for _, job in ipairs({names}) do redis.call('DEL', job, job .. ':logs') end"
     with client_of(server) as client:
@@ -617,7 +616,6 @@ def test_script_deletes_many_keys_with_few_round_trips_to_the_server(
 def test_commands_run_through_eval_give_the_same_state_hash_as_direct_commands(
     server: TCPServer, node: PromptNode
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     rng, store = random.Random(5), KeyValueStore()
     write(store, b"LEVEL", b"%d" % PROGRAM.level, PROGRAM.version.encode())
     with client_of(server) as client:

@@ -20,12 +20,11 @@ from kvstore.server_commands.advertised_master import (
 )
 from kvstore.server_commands.discovery_commands import known_primary
 from kvstore.state.internal_entries import ADVERTISED_MASTER, advertise_master_request
-from kvstore.version import PROGRAM
 from raft.core.membership import Identity, Member, MemberId
 from raft.core.ready import Role
 from raft.status import MemberStatus, NodeStatus
 from tests.raft.support.clock import SteppedClock
-from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
+from tests.support.in_process.prompt_node import PromptNode, RawClient, client_of, serving
 from tests.support.processes.cluster import NO_ELECTIONS, Cluster, eventually
 from tests.support.states import write
 
@@ -139,7 +138,6 @@ class Scene:
 def scene(tmp_path: Path, clock: SteppedClock) -> Iterator[Scene]:
     node = LeadingNode()
     with serving(node, tmp_path, clock=clock) as server:
-        agree_on(node.store, PROGRAM.level)
         scene = Scene(node, server)
         scene.advertise("m2")
         yield scene
@@ -180,7 +178,6 @@ def test_sentinel_clients_are_not_told_of_replicas_that_would_refuse_them(tmp_pa
     """Sentinel clients read from replicas without sending READONLY, so they would be refused."""
     node = LeadingNode()
     with serving(node, tmp_path, "--secondaries=refuse") as server, client_of(server) as client:
-        agree_on(node.store, PROGRAM.level)
         write(node.store, *advertise_master_request(node.store, "m2"), stamp_ms=0)
         master = client.sentinel_master("mymaster")
         assert (master["port"], master["num-slaves"]) == (1, 0)
@@ -196,7 +193,6 @@ def test_change_of_master_is_published_as_sentinel_events(
     """node-redis needs a +slave event for each replica after +switch-master."""
     node = LeadingNode()
     with serving(node, tmp_path, clock=clock) as server:
-        agree_on(node.store, PROGRAM.level)
         client = RawClient(server)
         client.send_lines("PSUBSCRIBE +s*")
         client.expect("*3 $10 psubscribe $3 +s* :1")
@@ -234,8 +230,6 @@ def test_raft_leader_becomes_the_sentinel_master_if_there_is_no_master_yet(tmp_p
     node = LeadingNode()
     with serving(node, tmp_path) as server:
         announcer = MasterAdvertiser(server.service)
-        assert announcer.due_master() is None
-        agree_on(node.store, PROGRAM.level)
         assert announcer.due_master() == "m1"
         node.seen = status_of(me=1, leads=3)
         assert announcer.due_master() is None

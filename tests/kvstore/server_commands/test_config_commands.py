@@ -9,9 +9,8 @@ import pytest
 import redis
 
 from kvstore.connections.listener import TCPServer
-from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock
-from tests.support.in_process.prompt_node import RawClient, agree_on, client_of, connect
+from tests.support.in_process.prompt_node import RawClient, client_of, connect
 
 
 def test_config_set_with_one_invalid_value_changes_nothing(server: TCPServer) -> None:
@@ -227,7 +226,6 @@ def test_setting_one_class_of_output_buffer_limits_keeps_the_other_classes(
     server: TCPServer,
 ) -> None:
     name, both = "client-output-buffer-limit", "normal 0 0 0 slave 1 2 3 pubsub 1048576 1000 60"
-    agree_on(server.service.store, PROGRAM.level)
     with client_of(server) as client:
         before = client.config_get(name)
         client.config_set(name, "PubSub 1mb 1k 60")

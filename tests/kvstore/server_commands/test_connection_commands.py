@@ -12,9 +12,8 @@ from kvstore.execution.executor import answer_admin_request
 from kvstore.protocol.resp import encode_request
 from kvstore.server_commands.connection_commands import NAME_BYTES_MAX
 from kvstore.state.pause import Pause
-from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock
-from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, client_of, connect
+from tests.support.in_process.prompt_node import PromptNode, RawClient, client_of, connect
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 
 # The fields of CLIENT LIST in Redis 7.0.15.
@@ -23,9 +22,8 @@ FIELDS = """id addr laddr fd name age idle flags db sub psub ssub multi qbuf qbu
 
 
 def test_client_list_shows_the_redis_fields_for_each_client(
-    clock: SteppedClock, server: TCPServer, node: PromptNode
+    clock: SteppedClock, server: TCPServer
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     listener = RawClient(server)
     listener.send_lines("SUBSCRIBE news")
     listener.expect("*3 $9 subscribe $4 news :1")
@@ -108,9 +106,8 @@ def test_client_kill_filters_by_user_maxage_and_laddr(server: TCPServer) -> None
     ],
 )
 def test_pausing_writes_does_not_block_reads(
-    server: TCPServer, node: PromptNode, lines: list[str], at_once: str, later: str
+    server: TCPServer, lines: list[str], at_once: str, later: str
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     with client_of(server) as operator:
         assert operator.execute_command("CLIENT PAUSE 100000 WRITE") == "OK"
         assert operator.execute_command("CLIENT PAUSE 1 WRITE") == "OK"
@@ -172,7 +169,6 @@ def test_paused_writes_are_refused_when_the_node_shuts_down(
     server: TCPServer, node: PromptNode
 ) -> None:
     """The pause applies to the whole cluster, so a shutdown must not release the waiting writes."""
-    agree_on(node.store, PROGRAM.level)
     client = RawClient(server)
     client.send_lines("CLIENT PAUSE 100000 WRITE", "INCR n", "INCR n")
     client.expect("+OK")
@@ -247,7 +243,6 @@ def test_expired_client_pause_does_not_affect_a_new_one() -> None:
 
 @pytest.mark.parametrize("mode", ["SKIP", "OFF"])
 def test_replies_cannot_be_turned_off_inside_a_transaction(server: TCPServer, mode: str) -> None:
-    agree_on(server.service.store, PROGRAM.level)
     client = RawClient(server)
 
     client.send_lines("MULTI", f"CLIENT REPLY {mode}", "SET a 1", "EXEC", "GET a")

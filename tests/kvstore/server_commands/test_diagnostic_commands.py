@@ -19,11 +19,10 @@ from kvstore.state.entry_payload import NO_ENVELOPE
 from kvstore.state.local.slow_log import SlowLog
 from kvstore.state.transactions import encode_exec
 from kvstore.statistics.stats import SLOW_WRITE_S
-from kvstore.version import PROGRAM
 from raft.core.entries import Entry
 from tests.raft.support.clock import SteppedClock
 from tests.raft.support.waits import WAIT_TIMEOUT_S, in_thread
-from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, RawClient, client_of
 from tests.support.processes.cluster import eventually
 
 
@@ -40,10 +39,7 @@ def test_monitor_quotes_arguments_as_redis_does(arg: bytes, shown: str) -> None:
     assert quoted(arg).decode() == shown
 
 
-def test_monitor_command_streams_requests_until_the_connection_is_reset(
-    server: TCPServer, node: PromptNode
-) -> None:
-    agree_on(node.store, PROGRAM.level)
+def test_monitor_command_streams_requests_until_the_connection_is_reset(server: TCPServer) -> None:
     watcher, other = RawClient(server), RawClient(server)
     watcher.send_lines("MONITOR")
     watcher.expect("+OK")
@@ -71,10 +67,9 @@ def seen_by(watcher: RawClient, count: int) -> list[str]:
 
 
 def test_monitor_shows_executed_commands_but_not_refused_or_discarded_ones(
-    server: TCPServer, node: PromptNode
+    server: TCPServer,
 ) -> None:
     """As in Redis, admin commands such as CONFIG are not shown either."""
-    agree_on(node.store, PROGRAM.level)
     watcher, other = RawClient(server), RawClient(server)
     watcher.send_lines("MONITOR")
     watcher.expect("+OK")
@@ -91,10 +86,7 @@ def test_monitor_shows_executed_commands_but_not_refused_or_discarded_ones(
     ]
 
 
-def test_monitor_shows_a_blocking_command_as_soon_as_it_blocks(
-    server: TCPServer, node: PromptNode
-) -> None:
-    agree_on(node.store, PROGRAM.level)
+def test_monitor_shows_a_blocking_command_as_soon_as_it_blocks(server: TCPServer) -> None:
     watcher, alone, behind, pusher = (
         RawClient(server),
         RawClient(server),
@@ -164,10 +156,7 @@ def test_slowlog_redacts_passwords(clock: SteppedClock, server: TCPServer) -> No
 
 
 @pytest.mark.slow
-def test_slowlog_records_scripts_with_their_client_name(
-    server: TCPServer, node: PromptNode
-) -> None:
-    agree_on(node.store, PROGRAM.level)
+def test_slowlog_records_scripts_with_their_client_name(server: TCPServer) -> None:
     with client_of(server) as client:
         client.client_setname("me")
         client.config_set("slowlog-log-slower-than", 0)
@@ -180,11 +169,8 @@ def test_slowlog_records_scripts_with_their_client_name(
     assert b"EXEC" not in entries
 
 
-def test_slowlog_shows_a_served_blpop_as_the_client_sent_it(
-    server: TCPServer, node: PromptNode
-) -> None:
+def test_slowlog_shows_a_served_blpop_as_the_client_sent_it(server: TCPServer) -> None:
     """The Raft log wraps BLPOP in an internal command, which the slow log must not show."""
-    agree_on(node.store, PROGRAM.level)
     waiting = RawClient(server)
     waiting.send_lines("BLPOP l 0")
     with client_of(server) as client:
@@ -196,10 +182,7 @@ def test_slowlog_shows_a_served_blpop_as_the_client_sent_it(
         assert b"BLPOP l 0" in [entry["command"] for entry in client.slowlog_get()]
 
 
-def test_slowlog_shows_the_commands_of_a_transaction_instead_of_exec(
-    server: TCPServer, node: PromptNode
-) -> None:
-    agree_on(node.store, PROGRAM.level)
+def test_slowlog_shows_the_commands_of_a_transaction_instead_of_exec(server: TCPServer) -> None:
     with client_of(server) as client:
         client.config_set("slowlog-log-slower-than", 0)
         client.pipeline().sadd("s", 1).scard("s").execute()
@@ -226,10 +209,7 @@ def test_slowlog_omits_the_fast_commands_of_a_slow_transaction() -> None:
     assert [(entry.args[1], entry.duration_us) for entry in log.entries] == [(b"1", 2_500_000)]
 
 
-def test_slowlog_shows_no_password_hash_for_acl_setuser(
-    server: TCPServer, node: PromptNode
-) -> None:
-    agree_on(node.store, PROGRAM.level)
+def test_slowlog_shows_no_password_hash_for_acl_setuser(server: TCPServer) -> None:
     with client_of(server) as client:
         client.config_set("slowlog-log-slower-than", 0)
         client.execute_command("ACL", "SETUSER", "ann", ">open-sesame")

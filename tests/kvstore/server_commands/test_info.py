@@ -13,10 +13,9 @@ from kvstore.feeds.output_buffers import ByteCounter
 from kvstore.state.function_libraries import Function, Library, encode_libraries
 from kvstore.state.system_keys import LIBRARIES
 from kvstore.statistics.stats import OverLimitTimer
-from kvstore.version import PROGRAM
 from raft.util.clock import Clock
 from tests.raft.support.waits import WAIT_TIMEOUT_S, in_thread
-from tests.support.in_process.prompt_node import PromptNode, agree_on, blocked, client_of, connect
+from tests.support.in_process.prompt_node import PromptNode, blocked, client_of, connect
 from tests.support.states import write
 
 EXPORTER_FIELDS = Path(__file__).with_name("exporter_fields.txt")
@@ -27,8 +26,7 @@ DEFAULT = (
 
 
 @pytest.fixture
-def client(server: TCPServer, node: PromptNode) -> Iterator[redis.Redis]:
-    agree_on(node.store, PROGRAM.level)
+def client(server: TCPServer) -> Iterator[redis.Redis]:
     with client_of(server) as client:
         yield client
 

@@ -23,8 +23,7 @@ from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.key_sizes import LARGE_BYTES_MIN, PAGE_KEYS
 from kvstore.data.table import key_table
 from kvstore.protocol.replies import Argv
-from kvstore.version import PROGRAM
-from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of, serving
+from tests.support.in_process.prompt_node import PromptNode, client_of, serving
 
 pytestmark = pytest.mark.slow
 
@@ -40,7 +39,6 @@ def small_sample(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def admin(server: TCPServer) -> Iterator[Any]:
     """Yield a client of an empty server."""
-    agree_on(server.service.store, PROGRAM.level)
     with client_of(server) as client:
         yield client
 
@@ -48,20 +46,21 @@ def admin(server: TCPServer) -> Iterator[Any]:
 @pytest.fixture(scope="module")
 def filled(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     """Yield a client of a server where two lists hold half of the data. Tests must not write."""
-    with serving(PromptNode(), tmp_path_factory.mktemp("node")) as server:
-        agree_on(server.service.store, PROGRAM.level)
-        with client_of(server) as client:
-            set_all(client, (f"user:{n}" for n in range(SMALL_COUNT * 3 // 4)))
-            run(client, (f"SET session:{n} v EX 1000" for n in range(SMALL_COUNT // 4)))
-            for name in ("queue:mail", "queue:video"):
-                client.rpush(name, *["x" * 1000] * 750)
-            client.set("inline-string", "x" * 60_000)
-            client.set("string-in-blocks", "x" * 100_000)
-            run(
-                client,
-                ["SELECT 3", "HSET h a 1", "SADD s a", "ZADD z 1 a", "XADD x * a 1", "SELECT 0"],
-            )
-            yield client
+    with (
+        serving(PromptNode(), tmp_path_factory.mktemp("node")) as server,
+        client_of(server) as client,
+    ):
+        set_all(client, (f"user:{n}" for n in range(SMALL_COUNT * 3 // 4)))
+        run(client, (f"SET session:{n} v EX 1000" for n in range(SMALL_COUNT // 4)))
+        for name in ("queue:mail", "queue:video"):
+            client.rpush(name, *["x" * 1000] * 750)
+        client.set("inline-string", "x" * 60_000)
+        client.set("string-in-blocks", "x" * 100_000)
+        run(
+            client,
+            ["SELECT 3", "HSET h a 1", "SADD s a", "ZADD z 1 a", "XADD x * a 1", "SELECT 0"],
+        )
+        yield client
 
 
 def set_all(client: Any, names: Iterable[str], value: str = "v") -> None:

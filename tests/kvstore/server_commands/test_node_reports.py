@@ -15,7 +15,7 @@ from kvstore.server_commands.admin_commands import cluster_fields
 from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch
 from kvstore.version import PROGRAM
 from tests.support.in_process.local_cluster import local_cluster
-from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, client_of
 
 
 @pytest.mark.slow
@@ -60,7 +60,6 @@ def test_info_does_not_report_loading_on_a_witness_or_with_stale_reads_allowed(
 def test_reported_state_hash_excludes_a_half_applied_entry(
     server: TCPServer, node: PromptNode
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     store = node.store
     before = store.applied_index, f"{store.state_hash:016x}"
     writes = [(NO_ENVELOPE, [b"INCR", key]) for key in (b"a", b"b")]

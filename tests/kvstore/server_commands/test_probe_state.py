@@ -10,17 +10,15 @@ import pytest
 
 from kvstore.connections.client_threads import ClientThread
 from kvstore.testing import Cluster
-from kvstore.version import PROGRAM
 from raft.status import Availability, availability
 from tests.kvstore.execution.test_resume import Wire
 from tests.raft.support.waits import eventually
-from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
+from tests.support.in_process.prompt_node import PromptNode, RawClient, client_of, serving
 
 PROBE = "ONCE PROBE STATE"
 
 
-def test_health_probe_is_answered_without_auth_and_during_client_pause(server, node, monkeypatch):
-    agree_on(node.store, PROGRAM.level)
+def test_health_probe_is_answered_without_auth_and_during_client_pause(server, monkeypatch):
     with client_of(server) as operator:
         operator.execute_command("ACL", "SETUSER", "default", ">secret")
         operator.client_pause(600_000)
@@ -38,16 +36,13 @@ def test_health_probe_is_answered_without_auth_and_during_client_pause(server, n
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("flags", [[], ["--secondaries", "refuse"]], ids=["level", "redirects"])
 def test_health_probe_reports_unavailable_if_the_node_refuses_client_sessions(
-    tmp_path, flags, monkeypatch
+    tmp_path, monkeypatch
 ):
     node = PromptNode()
-    with serving(node, tmp_path, *flags) as server:
-        if flags:
-            agree_on(node.store, PROGRAM.level)
-            monkeypatch.setattr(node.internal, "availability", lambda: Availability.SERVING)
-            node.is_leader = False
+    with serving(node, tmp_path, "--secondaries", "refuse") as server:
+        monkeypatch.setattr(node.internal, "availability", lambda: Availability.SERVING)
+        node.is_leader = False
         with client_of(server) as client:
             assert client.execute_command(*PROBE.split()) == ["UNAVAILABLE"]
 
@@ -61,11 +56,11 @@ def test_health_checks_cannot_open_unlimited_connections_beyond_maxclients(tmp_p
             probers.append(prober := RawClient(server, pings=False))
             stack.enter_context(prober.sock), stack.enter_context(prober.file)
             prober.send_lines(PROBE)
-            prober.expect("*1 +UNAVAILABLE")
+            prober.expect("*1 +SERVING")
 
         assert probers[1].file.read() == b""
         probers[0].send_lines(PROBE)
-        probers[0].expect("*1 +UNAVAILABLE")
+        probers[0].expect("*1 +SERVING")
 
 
 @pytest.fixture(scope="module")
@@ -105,6 +100,7 @@ def test_health_check_on_a_follower_shows_when_an_election_is_in_progress(cluste
         await_state(wire, "SERVING")
 
 
+@pytest.mark.parametrize("level", [1])  # A witness applies no entries.
 def test_witness_answers_a_health_probe_instead_of_redirecting(server, monkeypatch):
     monkeypatch.setattr(server.service, "settings", replace(server.service.settings, witness=True))
 

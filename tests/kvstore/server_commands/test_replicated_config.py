@@ -19,16 +19,14 @@ from kvstore.server_commands.config_parameters import FOR_ALL_NODES, PARAMETERS
 from kvstore.settings.noop_redis_settings import SETTABLE
 from kvstore.state.entry_payload import encode_argvs, encode_payload
 from kvstore.state.system_keys import SETTINGS
-from kvstore.version import PROGRAM, SETTINGS_LEVEL
+from kvstore.version import PROGRAM
 from raft.core.entries import Entry, EntryKind
-from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
+from tests.support.in_process.prompt_node import PromptNode, RawClient, client_of, serving
 from tests.support.processes.cluster import STEADY_TIMERS, Cluster, ask
 
 
 @pytest.fixture
-def client(node: PromptNode, server: TCPServer) -> Iterator[redis.Redis]:
-    """Yield a client of a node whose cluster level supports replicated settings."""
-    agree_on(node.store, PROGRAM.level)
+def client(server: TCPServer) -> Iterator[redis.Redis]:
     with client_of(server) as client:
         yield client
 
@@ -45,39 +43,41 @@ def value(client: redis.Redis, name: str) -> str:
 def test_resetting_a_setting_to_default_restores_its_startup_value(
     node: PromptNode, tmp_path: Path
 ) -> None:
-    with serving(node, tmp_path, "--max-memory=1gb", "--max-clients=70") as server:
-        agree_on(node.store, PROGRAM.level)
-        with client_of(server) as client:
-            client.config_set("maxmemory", "2gb", "hz", 50, "maxclients", 7)
-            assert client.config_get("maxmemory", "hz", "maxclients") == {
-                "maxmemory": "2147483648",
-                "hz": "50",
-                "maxclients": "7",
-            }
+    with (
+        serving(node, tmp_path, "--max-memory=1gb", "--max-clients=70") as server,
+        client_of(server) as client,
+    ):
+        client.config_set("maxmemory", "2gb", "hz", 50, "maxclients", 7)
+        assert client.config_get("maxmemory", "hz", "maxclients") == {
+            "maxmemory": "2147483648",
+            "hz": "50",
+            "maxclients": "7",
+        }
 
-            client.config_set("maxmemory", "default", "hz", "DEFAULT", "maxclients", "default")
+        client.config_set("maxmemory", "default", "hz", "DEFAULT", "maxclients", "default")
 
-            assert client.config_get("maxmemory", "hz", "maxclients") == {
-                "maxmemory": "1073741824",
-                "hz": "10",
-                "maxclients": "70",
-            }
-            assert node.store.system_value(SETTINGS) is None
+        assert client.config_get("maxmemory", "hz", "maxclients") == {
+            "maxmemory": "1073741824",
+            "hz": "10",
+            "maxclients": "70",
+        }
+        assert node.store.system_value(SETTINGS) is None
 
 
 def test_keyspace_events_can_be_turned_off_despite_the_startup_flag(
     node: PromptNode, tmp_path: Path
 ) -> None:
     """The empty value turns events off, whereas "default" goes back to the startup flag."""
-    with serving(node, tmp_path, "--notify-keyspace-events=KEA") as server:
-        agree_on(node.store, PROGRAM.level)
-        with client_of(server) as client:
-            client.config_set("notify-keyspace-events", "")
-            assert value(client, "notify-keyspace-events") == ""
-            assert not node.machine.local.event_classes
+    with (
+        serving(node, tmp_path, "--notify-keyspace-events=KEA") as server,
+        client_of(server) as client,
+    ):
+        client.config_set("notify-keyspace-events", "")
+        assert value(client, "notify-keyspace-events") == ""
+        assert not node.machine.local.event_classes
 
-            client.config_set("notify-keyspace-events", "default")
-            assert value(client, "notify-keyspace-events") == "AKE"
+        client.config_set("notify-keyspace-events", "default")
+        assert value(client, "notify-keyspace-events") == "AKE"
 
 
 def test_text_setting_can_be_set_to_the_literal_word_default(
@@ -182,29 +182,10 @@ def test_info_command_waits_for_a_pending_configuration_change(
     wait.assert_called_once()
 
 
-def test_configuration_change_is_not_replicated_while_a_member_runs_an_older_version(
-    node: PromptNode, server: TCPServer
-) -> None:
-    agree_on(node.store, SETTINGS_LEVEL - 1)
-    with client_of(server) as client:
-        client.config_set("maxmemory", 5, "lua-time-limit", 7)
-        assert client.config_get("maxmemory", "busy-*") == {
-            "maxmemory": "5",
-            "busy-reply-threshold": "7",
-        }
-        assert node.store.system_value(SETTINGS) is None
-
-        agree_on(node.store, SETTINGS_LEVEL)
-        assert value(client, "maxmemory") == "5"
-        client.config_set("maxmemory", "default")
-        assert int(value(client, "maxmemory")) > 5
-
-
 def test_enabling_keyspace_events_takes_effect_from_the_very_next_log_entry(
     node: PromptNode, server: TCPServer
 ) -> None:
     """A lagging node may apply the CONFIG SET and later writes in the same batch."""
-    agree_on(node.store, PROGRAM.level)
     listener = RawClient(server)
     listener.send_lines("SUBSCRIBE __keyspace@0__:a")
     listener.expect("*3 $9 subscribe $16 __keyspace@0__:a :1")
@@ -243,7 +224,6 @@ def test_node_warns_once_when_a_runtime_setting_overrides_a_startup_flag(
 ) -> None:
     """Without the warning, an operator would change the flag and wonder why nothing happens."""
     with serving(node, tmp_path, "--max-memory=1gb") as server, client_of(server) as client:
-        agree_on(node.store, PROGRAM.level)
         client.config_set("maxmemory", "1gb", "maxmemory-policy", "allkeys-lru")
         assert "has no effect" not in caplog.text
 
@@ -263,7 +243,6 @@ def test_node_logs_when_a_startup_flag_is_no_longer_overridden(
     """A restarting node replays old entries, and may warn about an override that has since ended."""
     caplog.set_level("INFO")
     with serving(node, tmp_path, "--max-memory=1gb") as server, client_of(server) as client:
-        agree_on(node.store, PROGRAM.level)
         client.config_set("maxmemory", "2gb")
         client.config_set("maxmemory", "default")
 
@@ -313,7 +292,6 @@ def test_node_evicts_no_keys_until_it_has_caught_up_with_the_log(
     node.has_caught_up = False
     flags = "--max-memory=1000", "--max-memory-policy=allkeys-lru"
     with serving(node, tmp_path, *flags) as server, client_of(server) as client:
-        agree_on(node.store, PROGRAM.level)
         client.set("a", "1" * 2000)
         client.set("b", "1")
         assert client.dbsize() == 2

@@ -12,10 +12,9 @@ import pytest
 import redis
 
 from kvstore.connections.listener import TCPServer
-from kvstore.version import PROGRAM
 from raft.core.membership import Member
 from raft.status import MemberStatus
-from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of, serving
+from tests.support.in_process.prompt_node import PromptNode, client_of, serving
 
 
 @pytest.mark.parametrize("name", ["SAVE", "BGSAVE", "BGREWRITEAOF", "LASTSAVE"])
@@ -81,9 +80,11 @@ def test_list_of_all_commands_includes_subcommands(server: TCPServer) -> None:
 
 def test_follower_answers_memory_commands_locally(server: TCPServer, node: PromptNode) -> None:
     with client_of(server) as client:
+        system_bytes = client.memory_stats()["dataset.bytes"]
         client.set("a", "x" * 100)
         stats = client.memory_stats()
-        assert (stats["keys.count"], stats["dataset.bytes"]) == (1, client.memory_usage("a"))
+        assert stats["keys.count"] == 1
+        assert stats["dataset.bytes"] == system_bytes + client.memory_usage("a")
         assert 0 < float(stats["peak.percentage"]) <= 100
 
         node.is_leader = False
@@ -93,9 +94,8 @@ def test_follower_answers_memory_commands_locally(server: TCPServer, node: Promp
 
 
 def test_info_commandstats_counts_calls_rejections_and_failures_per_command(
-    server: TCPServer, node: PromptNode
+    server: TCPServer,
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     with client_of(server) as client:
         client.mset({"a": "x", "b": "y"})
         client.config_resetstat()

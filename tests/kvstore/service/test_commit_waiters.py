@@ -7,15 +7,13 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.connections.listener import TCPServer
-from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock
-from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on
+from tests.support.in_process.prompt_node import PromptNode, RawClient
 from tests.support.processes.cluster import eventually
 
 
 @pytest.fixture
 def expect_commits(server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch) -> Mock:
-    agree_on(node.store, PROGRAM.level)
     server.service.feeds.set_keyspace_events("KA")
     monkeypatch.setattr(node.peers, "expect_commits", mock := Mock())
     return mock

@@ -12,17 +12,15 @@ from kvstore.connections.listener import TCPServer
 from kvstore.data.keys import PURGED_FIELDS_MAX
 from kvstore.persistence.state_machine import commands_in
 from kvstore.service.cleanup_pace import STEP_KEYS_MIN, STEP_S
-from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock
-from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, client_of
 from tests.support.states import write
 
 KEYS = 4000
 
 
 @pytest.fixture
-def client(node: PromptNode, server: TCPServer) -> Iterator[redis.Redis]:
-    agree_on(node.store, PROGRAM.level)
+def client(server: TCPServer) -> Iterator[redis.Redis]:
     with client_of(server) as connected:
         yield connected
 

@@ -29,7 +29,7 @@ from kvstore.version import PROGRAM
 from raft.core.entries import Entry, EntryKind
 from tests.raft.support.clock import SteppedClock
 from tests.raft.support.waits import eventually
-from tests.support.in_process.prompt_node import agree_on, client_of
+from tests.support.in_process.prompt_node import client_of
 
 
 class RecordingObserver(ApplyObserver):
@@ -254,7 +254,6 @@ def test_one_failing_callback_does_not_stop_the_other_change_listeners(followed)
 
 
 def test_server_listens_for_key_changes_only_while_a_feature_needs_them(server, node):
-    agree_on(node.store, PROGRAM.level)
     client, local = client_of(server), node.machine.local
     assert not local.subscribers
 

@@ -226,10 +226,9 @@ def test_oom_error_of_a_transaction_is_not_cached_for_retries(store):
 
 
 @pytest.fixture
-def limited(server, node) -> Iterator[redis.Redis]:
+def limited(server) -> Iterator[redis.Redis]:
     """Yield a client of a node whose hard memory limit is 17 MiB."""
     pytest.importorskip("lupa")
-    agree_on(node.store, PROGRAM.level)
     with client_of(server) as client:
         client.config_set("maxmemory", MIB)
         client.set("job", 1)

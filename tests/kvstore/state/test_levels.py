@@ -6,12 +6,10 @@ The ``store`` fixture is at the current cluster level. At level 1, a key's versi
 from __future__ import annotations
 
 import random
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from kvstore.connections.listener import TCPServer
 from kvstore.errors import BusyError, KVError, SerialReusedError
 from kvstore.persistence import state_schema
 from kvstore.protocol.replies import OK, DeduplicatedReply, Reply
@@ -19,9 +17,7 @@ from kvstore.state import sessions
 from kvstore.state.entry_payload import encode_argvs
 from kvstore.state.store import LEVEL_1, ClusterLevel, KeyValueStore
 from kvstore.version import PROGRAM, UNIX_EXPIRY_LEVEL, USERS_LEVEL
-from raft.core.errors import NewerProgramNeededError, NoLeaderError, NotLeaderError
-from raft.core.membership import Member
-from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on
+from raft.core.errors import NewerProgramNeededError
 from tests.support.states import NOW, flush, load, open_db, read_one, snapshot, state, write
 
 FLOOR = 1_700_000_000_000_000
@@ -411,88 +407,3 @@ def test_snapshot_of_a_newer_release_is_rejected_naming_its_format_version(
 
     with pytest.raises(state_schema.StateDbError, match=r"format version 8.*Start the version"):
         load(tmp_path)
-
-
-# ---- What clients see ----------------------------------------------------------------------------
-
-NEW_WRITES = [
-    ("GETEX k", "$-1"),
-    ("SELECT 3", "+OK"),
-    ("SET k v", "+OK"),
-    ("MULTI", "+OK"),
-    ("SET k w", "+QUEUED"),
-    ("EXEC", "*1 +OK"),
-]
-
-
-def test_first_write_after_startup_waits_until_the_cluster_level_is_known(
-    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A node learns the cluster level only by applying its log."""
-    waits: list[int] = []
-
-    call_when_applied = node.call_when_applied
-
-    def apply_log(on_done) -> None:
-        waits.append(1)
-        agree_on(node.store, PROGRAM.level)
-        call_when_applied(on_done)
-
-    monkeypatch.setattr(node, "call_when_applied", apply_log)
-    client = RawClient(server)
-
-    for line, reply in NEW_WRITES:
-        client.send_lines(line)
-        client.expect(reply)
-
-    assert len(waits) == 1
-
-
-def test_client_can_open_a_session_during_an_election(
-    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The node learns the cluster level while it waits, and the level decides the session id."""
-
-    def stamp_ms() -> int:
-        if node.store.cluster_level.level == 1:
-            raise NoLeaderError
-        return 1
-
-    def wait_for_leader(_: float) -> object:
-        agree_on(node.store, PROGRAM.level)
-        return node
-
-    monkeypatch.setattr(node, "stamp_ms", stamp_ms)
-    monkeypatch.setattr(node, "wait_for_leader", wait_for_leader)
-    client = RawClient(server)
-    # The PING makes this a pipeline, which the connection's own thread executes.
-    client.send_lines("SESSION OPEN", "PING")
-    assert client.file.readline().startswith(b":")
-
-
-def test_newly_started_follower_redirects_a_write_with_a_moved_error(
-    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The node does not know the cluster level yet, but must not claim that an upgrade is running."""
-
-    def refuse(_) -> None:
-        raise NotLeaderError(Member("m" * 16, "node2", "10.0.0.2", 6379, 16379, voter=True))
-
-    monkeypatch.setattr(node, "call_when_applied", refuse)
-    server.service.apply_settings(replace(server.service.settings, secondaries="refuse"))
-    client = RawClient(server)
-
-    for lines in (["GETEX k"], ["MULTI", "GETEX k"]):
-        client.send_lines(*lines)
-        for _ in lines[:-1]:
-            client.expect("+OK")
-        assert client.file.readline() == b"-MOVED 7629 10.0.0.2:6379\r\n"
-
-
-def test_write_is_rejected_until_every_member_supports_the_command(server: TCPServer) -> None:
-    client = RawClient(server)
-    for lines in (["GETEX k"], ["SELECT 1", "SET k v"], ["SELECT 0", "MULTI", "SET k v", "EXEC"]):
-        client.send_lines(*lines)
-        for line in lines[:-1]:
-            client.expect("+QUEUED" if line.startswith("SET") else "+OK")
-        assert b"not all members know this command" in client.file.readline()

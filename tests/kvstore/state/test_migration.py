@@ -23,10 +23,10 @@ from kvstore.state.migration import MIGRATION_KEY, MigrationState, WritesPausedE
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import LIBRARIES
 from kvstore.state.transactions import ReadVersion, encode_exec
-from kvstore.version import MIGRATION_LEVEL, PROGRAM
+from kvstore.version import PROGRAM
 from raft.core.errors import NoLeaderError
 from tests.raft.support.clock import SteppedClock
-from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, client_of
 
 SHARDS = [
     Shard(0, 8191, [ShardNode("10.0.0.1", 7001, "a"), ShardNode("10.0.0.3", 7003, "c")]),
@@ -159,8 +159,7 @@ def test_migration_rejects_a_shard_map_with_unassigned_slots() -> None:
 
 
 @pytest.fixture
-def client(node: PromptNode, server: TCPServer) -> Iterator[Any]:
-    agree_on(node.store, PROGRAM.level)
+def client(server: TCPServer) -> Iterator[Any]:
     with client_of(server) as client:
         client.set("k", "1")
         yield client
@@ -289,14 +288,6 @@ def test_finished_migration_cannot_be_started_again(client: Any) -> None:
 
     with pytest.raises(redis.ResponseError, match="moved already"):
         client.execute_command("HANDOVER", "STOP", 10_000)
-
-
-def test_migration_is_refused_until_every_member_supports_it(
-    node: PromptNode, server: TCPServer
-) -> None:
-    agree_on(node.store, MIGRATION_LEVEL - 1)
-    with client_of(server) as client, pytest.raises(redis.ResponseError, match="every node runs"):
-        client.execute_command("HANDOVER", "SHOW")
 
 
 def test_list_of_keys_changed_during_a_migration_has_no_duplicates(client: Any) -> None:

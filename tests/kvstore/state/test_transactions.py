@@ -201,7 +201,6 @@ def comparable(reply: Reply) -> Reply:
 @pytest.fixture
 def ask(server: TCPServer, node: PromptNode) -> Callable[[], Ask]:
     """Return a factory of clients. A client is a function that sends a line and returns the reply."""
-    agree_on(node.store, PROGRAM.level)
 
     def make() -> Ask:
         sock, parser = connect(server), ReplyParser()
@@ -231,7 +230,6 @@ def test_transaction_in_a_session_runs_once_even_if_the_server_retries_it(
     server: TCPServer, node: PromptNode
 ) -> None:
     """The node refuses the first proposal. The server's retry must keep the SESSION wrapper."""
-    agree_on(node.store, PROGRAM.level)
     client = RawClient(server)
     client.send_lines("MULTI", "SESSION OPEN", "EXEC")
     client.expect("+OK +QUEUED *1")
@@ -245,9 +243,8 @@ def test_transaction_in_a_session_runs_once_even_if_the_server_retries_it(
 
 
 def test_pipelined_nested_multi_is_rejected_without_ending_the_transaction(
-    server: TCPServer, node: PromptNode
+    server: TCPServer,
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     client = RawClient(server)
     client.send_lines("MULTI", "MULTI", "SET a 1", "EXEC", "SET a 2")
     client.expect("+OK")
@@ -322,10 +319,10 @@ def test_watching_an_already_expired_key_does_not_abort_the_transaction(
     assert one("EXEC") == []
 
 
+@pytest.mark.parametrize("level", [EXACT_WATCH_LEVEL - 1])
 def test_snapshot_install_aborts_watched_transactions_while_the_cluster_has_no_creation_log(
     server: TCPServer, node: PromptNode
 ) -> None:
-    agree_on(node.store, EXACT_WATCH_LEVEL - 1)
     client = RawClient(server)
     client.send_lines("WATCH a")
     client.expect("+OK")

@@ -38,7 +38,9 @@ from kvstore.state.entry_payload import encode_payload, split_envelope
 from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
+from kvstore.version import PROGRAM
 from raft.util.libc import IS_LINUX
+from tests.support.in_process.prompt_node import agree_on
 from tests.support.states import apply_one, read_one
 
 
@@ -154,6 +156,7 @@ class FakeCluster:
         # Guards the fields below, and makes each request atomic.
         self._lock = threading.Lock()
         self.store = KeyValueStore()
+        agree_on(self.store, PROGRAM.level)
         self._session_ids = counted(1)
         # Each data request to the primary, except SESSION OPEN and CLOSE, consumes one item.
         self.faults: deque[Fault | KVError | None] = deque()

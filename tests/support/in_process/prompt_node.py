@@ -227,9 +227,15 @@ class PromptNode(RaftNode):
 
 @contextmanager
 def serving(
-    node: PromptNode, directory: Path, *flags: str, clock: Clock | None = None
+    node: PromptNode,
+    directory: Path,
+    *flags: str,
+    clock: Clock | None = None,
+    level: int = PROGRAM.level,
 ) -> Iterator[TCPServer]:
     """Yield a server on ``node``, started with ``flags``. Fail on exit if a thread has failed.
+
+    The node's store begins at the cluster level ``level``.
 
     The default ``clock`` is a new ``SteppedClock``. With such a clock the periodic tasks run only
     in its ``advance``, on the caller's thread, followed by an iteration of the event loop.
@@ -247,6 +253,7 @@ def serving(
         closing(listener),
     ):
         node.assemble(disk, StoreMachine(db, clock), listener)
+        agree_on(node.store, level)
         if settings.unix_socket is not None:
             server.open_unix_socket(settings.unix_socket)
         service = Service(settings, node, node.machine)
@@ -263,6 +270,8 @@ def serving(
 
 
 def agree_on(store: KeyValueStore, level: int) -> None:
+    """Raise the cluster level of ``store``. A new store has level 1."""
+    assert level >= store.cluster_level.level
     write(store, b"LEVEL", b"%d" % level, PROGRAM.version.encode(), stamp_ms=0)
 
 

@@ -13,13 +13,13 @@ import redis
 from kvstore.connections.listener import TCPServer
 from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, database_of, table_number
 from kvstore.errors import BadRequestError
-from kvstore.protocol.arguments import DATABASES, DATABASES_MAX
+from kvstore.protocol.arguments import DATABASES_MAX
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
 from kvstore.state.internal_entries import bootstrap_payloads
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import DATABASE_COUNT
-from kvstore.version import DATABASES_LEVEL, PROGRAM
+from kvstore.version import PROGRAM
 from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of, serving
 from tests.support.states import NOW, flush, load, open_db, write
 
@@ -29,7 +29,6 @@ LONG = b"long " * 20_000  # long enough to be stored in blocks
 @pytest.fixture
 def server(node: PromptNode, tmp_path: Path) -> Iterator[TCPServer]:
     with serving(node, tmp_path, "--databases=20", "--notify-keyspace-events=KEA") as server:
-        agree_on(node.store, PROGRAM.level)
         yield server
 
 
@@ -88,17 +87,6 @@ def test_selecting_a_database_above_15_works_up_to_the_configured_count(server: 
     assert client.info("keyspace")["db19"]["keys"] == 1
     with pytest.raises(redis.ResponseError, match="DB index is out of range"):
         selecting(server, 20)
-
-
-def test_selecting_a_database_above_15_fails_until_all_members_are_upgraded(
-    server: TCPServer, node: PromptNode
-) -> None:
-    node.store._set_cluster_level(node.store.cluster_level._replace(level=DATABASES_LEVEL - 1))
-
-    with pytest.raises(redis.ResponseError, match="not all members know"):
-        selecting(server, 16)
-
-    assert node.store.databases.count == DATABASES
 
 
 def test_lowering_the_database_count_does_not_remove_existing_databases(

@@ -193,7 +193,6 @@ def test_swapdb_resets_key_idle_times(node: PromptNode, server: TCPServer) -> No
     """Accesses are recorded by database number, so after SWAPDB they describe the wrong keys."""
     uses, clock = node.machine.key_access, node.cluster_clock
     uses.flush(clock.now_ms() - DAY_MS, node.store.revision, 0)
-    agree_on(node.store, PROGRAM.level)
     write(node.store, b"SET", b"k", b"v")
     uses.flush(clock.now_ms() - DAY_MS, node.store.revision, 1)
     with client_of(server) as client:

@@ -25,7 +25,7 @@ from kvstore.state.entry_payload import (
 )
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
-from kvstore.version import MEMORY_GUARD_LEVEL, PROGRAM
+from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock
 from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
 from tests.support.states import NOW, apply_one, flush, load, open_db, read_made, write, write_lines
@@ -258,23 +258,11 @@ def test_raft_log_entry_carries_the_memory_limit_for_its_writes(
 # ---- On a node ---------------------------------------------------------------------------------
 
 
-def test_single_write_may_overshoot_maxmemory_until_all_members_are_upgraded(
-    node: PromptNode, server: TCPServer
-) -> None:
-    agree_on(node.store, MEMORY_GUARD_LEVEL - 1)
-    with client_of(server) as client:
-        client.config_set("maxmemory", MIB)
-
-        assert not client.setbit("a", 20 * MIB_BITS, 1)
-    assert not any(map(payload_memory_limit, node.entries))
-
-
 class FullCache:
     """A cache of 40 MiB that holds 38 keys of 1 MiB."""
 
     def __init__(self, node: PromptNode, server: TCPServer, clock: SteppedClock) -> None:
         self._node, self._server, self._clock = node, server, clock
-        agree_on(node.store, PROGRAM.level)
         self.client = client_of(server)
         self.client.config_set("maxmemory", 40 * MIB, "maxmemory-policy", "allkeys-lru")
         for number in range(38):
@@ -351,7 +339,6 @@ def test_new_limit_ends_the_eviction_for_a_refused_command(
 def test_write_does_not_wait_for_eviction_after_maxmemory_is_lowered(
     node: PromptNode, server: TCPServer
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     write_lines(node.store, *(f"SETBIT {number} {MIB_BITS} 1" for number in range(30)))
     with client_of(server) as client:
         client.config_set("maxmemory", 5 * MIB, "maxmemory-policy", "allkeys-lru")

@@ -13,8 +13,7 @@ from kvstore.data.engine.unique_timestamps import (
     node_timestamp_slot,
     timestamp_digit_for_term,
 )
-from kvstore.version import PROGRAM
-from tests.support.in_process.prompt_node import PromptNode, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, client_of
 
 NOW_US = 1_700_000_000_000_000
 
@@ -86,7 +85,6 @@ def test_clients_get_the_time_agreed_by_the_cluster_rather_than_the_local_time(
     node: PromptNode, server: TCPServer
 ) -> None:
     """Keys expire by the cluster's time, and one machine's clock may be wrong."""
-    agree_on(node.store, PROGRAM.level)
     node.cluster_clock.agreed_offset_ms += 3_600_000
     with client_of(server) as client:
         seconds, _ = client.time()

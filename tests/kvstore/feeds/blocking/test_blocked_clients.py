@@ -23,14 +23,12 @@ from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.persistence.state_machine import commands_in
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.store import Result
-from kvstore.version import PROGRAM
 from raft.core.errors import NoLeaderError
 from raft.requests.pending import PendingRequest
 from tests.raft.support.clock import SteppedClock, step_loop
 from tests.support.in_process.prompt_node import (
     PromptNode,
     RawClient,
-    agree_on,
     blocked,
     client_of,
 )
@@ -43,7 +41,6 @@ Wait = Callable[[str], RawClient]
 @pytest.fixture
 def wait(server: TCPServer, node: PromptNode) -> Wait:
     """Return a function that sends a command on a new connection, and waits until it blocks."""
-    agree_on(node.store, PROGRAM.level)
 
     def wait(line: str) -> RawClient:
         count, client = blocked(server), RawClient(server)
@@ -229,7 +226,6 @@ def test_pausing_writes_delays_blpop_but_not_a_blocking_xread(
 def test_blocking_xread_is_answered_even_while_writes_are_paused(
     server: TCPServer, node: PromptNode
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     write(node.store, b"XADD", b"s", b"1-1", b"f", b"v")
     server.service.pause_clients(60_000, only_writes=True)
     client = RawClient(server)
@@ -255,7 +251,6 @@ def test_blpop_on_a_non_empty_list_does_not_time_out_during_client_pause(
     clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
     """The client waits for the pause to end, not for an element, so its timeout does not run."""
-    agree_on(node.store, PROGRAM.level)
     write(node.store, b"RPUSH", b"q", b"1")
     ends: SimpleQueue[Result | None] = SimpleQueue()
     server.service.pause_clients(100, only_writes=True)
@@ -286,7 +281,6 @@ def test_element_goes_to_the_next_blocked_client_if_the_first_lost_its_permissio
 ) -> None:
     operator = client_of(server)
     operator.execute_command("ACL", "SETUSER", "worker", "on", "nopass", "~*", "+@all")  # type: ignore[no-untyped-call]
-    agree_on(node.store, PROGRAM.level)
     refused = RawClient(server)
     refused.send_lines("AUTH worker x", "BLPOP q 0")
     refused.expect("+OK")
@@ -304,7 +298,6 @@ def test_element_goes_to_the_next_blocked_client_if_the_first_lost_its_permissio
 def test_blpop_without_a_primary_gets_a_loading_error(
     server: TCPServer, node: PromptNode, wait_s: str
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     come_from_elsewhere(node, "RPUSH q 1")
     node.refusals = 10**9
     client = RawClient(server)
@@ -434,9 +427,8 @@ def test_readers_do_not_see_an_element_that_is_on_its_way_to_a_blocked_client(
 
 
 def test_blpop_with_its_reply_turned_off_does_not_hold_back_earlier_replies(
-    server: TCPServer, node: PromptNode
+    server: TCPServer,
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     client = RawClient(server)
 
     client.send_lines("PING", "CLIENT REPLY SKIP", "BLPOP q 0", "LLEN q")
@@ -446,9 +438,8 @@ def test_blpop_with_its_reply_turned_off_does_not_hold_back_earlier_replies(
     client.expect(":1")
 
 
-def test_blpop_with_too_many_keys_is_refused(server: TCPServer, node: PromptNode) -> None:
+def test_blpop_with_too_many_keys_is_refused(server: TCPServer) -> None:
     """Registering so many keys would stall the event loop, which also handles Raft messages."""
-    agree_on(node.store, PROGRAM.level)
     client = RawClient(server)
 
     client.send_lines("BLPOP" + " q" * 10_000 + " 0")
@@ -502,7 +493,6 @@ def test_blpop_on_a_lagging_node_gets_an_element_committed_before_the_call(
     clock: SteppedClock, server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The element was committed before BLPOP arrived, but this node has not applied it yet."""
-    agree_on(node.store, PROGRAM.level)
     read_later = node.read_later
 
     def catch_up(on_done: Callable[[PendingRequest], None], **options: bool) -> None:
@@ -536,10 +526,7 @@ def test_flushing_a_database_wakes_blocked_clients_even_if_one_leaves_meanwhile(
     assert (0, b"k") in changes.woken
 
 
-def test_xread_accepts_the_same_stream_twice_with_different_ids(
-    server: TCPServer, node: PromptNode
-) -> None:
-    agree_on(node.store, PROGRAM.level)
+def test_xread_accepts_the_same_stream_twice_with_different_ids(server: TCPServer) -> None:
     client = RawClient(server)
     say(server, "XADD s 2-0 f v")
 
@@ -550,10 +537,7 @@ def test_xread_accepts_the_same_stream_twice_with_different_ids(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("real_time")
-def test_client_timeout_does_not_cut_a_blocking_command_short(
-    server: TCPServer, node: PromptNode
-) -> None:
-    agree_on(node.store, PROGRAM.level)
+def test_client_timeout_does_not_cut_a_blocking_command_short(server: TCPServer) -> None:
     address = f"127.0.0.1:{server.socket.getsockname()[1]}"
     with KVStoreClient([address], timeout_s=3.0) as kv, ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(kv.execute, "BLPOP", "q", 100)
@@ -615,9 +599,8 @@ def test_waiting_blpop_is_replicated_without_waiting_for_the_push_to_commit(
     ],
 )
 def test_blpop_on_several_keys_pops_from_the_key_that_was_filled_first(
-    server: TCPServer, node: PromptNode, wait: Wait, commands: str, is_early: bool, key: str
+    server: TCPServer, wait: Wait, commands: str, is_early: bool, key: str
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     say(server, "RPUSH source x")
     other = RawClient(server)
     other.send_lines("SELECT 1", "RPUSH p x")

@@ -16,12 +16,11 @@ from kvstore.feeds import client_sockets, output_buffers
 from kvstore.feeds.blocking.pop_acks import ACK_DELAY_S, ASSUME_READ_S, Delivery
 from kvstore.feeds.client_sockets import reset_on_close
 from kvstore.protocol.resp import encode_request
-from kvstore.version import PROGRAM
 from raft.core.errors import OutcomeUnknownError
 from raft.requests.pending import PendingRequest
 from raft.transport.sockets import SocketReader
 from tests.raft.support.clock import SteppedClock, step_loop
-from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, client_of
+from tests.support.in_process.prompt_node import PromptNode, RawClient, client_of
 from tests.support.processes.cluster import eventually
 from tests.support.states import write
 
@@ -29,7 +28,6 @@ from tests.support.states import write
 @pytest.fixture
 def push(server: TCPServer, node: PromptNode) -> Callable[[], None]:
     """Return a function that pushes an element, and waits until a client has popped it."""
-    agree_on(node.store, PROGRAM.level)
 
     def push() -> None:
         client_of(server).rpush("q", "element")
@@ -44,8 +42,7 @@ def has_settled(node: PromptNode) -> bool:
 
 # With a PING pipelined beside it, the BLPOP runs on the client's thread, not on the event loop.
 @pytest.fixture(params=[b"", encode_request([b"PING"])], ids=["alone", "in a pipeline"])
-def waiter(server: TCPServer, node: PromptNode, request: pytest.FixtureRequest) -> RawClient:
-    agree_on(node.store, PROGRAM.level)
+def waiter(server: TCPServer, request: pytest.FixtureRequest) -> RawClient:
     client = RawClient(server)
     client.sock.sendall(request.param + encode_request([b"BLPOP", b"q", b"0"]))
     if request.param:
@@ -96,7 +93,6 @@ def test_delivered_element_is_never_put_back_when_the_connection_ends(
 def test_popped_element_is_not_requeued_if_the_client_reads_it_and_disconnects(
     clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     write(node.store, b"RPUSH", b"q", b"element")
     write(node.store, b"SET", b"long", bytes(1_000_000))
     client = RawClient(server)
@@ -178,7 +174,6 @@ def test_popped_element_is_requeued_if_the_client_closes_just_before_the_reply(
 @pytest.fixture
 def subscriber(server: TCPServer, node: PromptNode) -> RawClient:
     """Push an element, and return a subscriber, whose replies go through an output buffer."""
-    agree_on(node.store, PROGRAM.level)
     write(node.store, b"RPUSH", b"q", b"element")
     client = RawClient(server, protocol=3)
     client.send_lines("SUBSCRIBE news")
@@ -338,7 +333,6 @@ def test_undelivered_element_is_requeued_if_the_node_that_popped_it_stops_respon
     is_requeued: bool,
 ) -> None:
     """The silent node's connection stays open. With ``silent_s=None`` it is no longer a member."""
-    agree_on(node.store, PROGRAM.level)
     other = SimpleNamespace(member=SimpleNamespace(member_id="other"), silent_s=silent_s)
     monkeypatch.setattr(node, "status", lambda: Mock(members=[other] if silent_s else []))
     monkeypatch.setattr(PromptNode, "membership", Mock(has_quorum=lambda _: True))
@@ -365,7 +359,6 @@ def test_primary_waits_before_requeuing_popped_elements_after_a_partition_heals(
     healed_s: float,
 ) -> None:
     """After the partition, a third node is heard again, but the node that popped never is."""
-    agree_on(node.store, PROGRAM.level)
     other, third = (
         SimpleNamespace(member=SimpleNamespace(member_id=name)) for name in ("other", "third")
     )
@@ -506,7 +499,6 @@ def test_blocked_pop_with_an_unknown_outcome_is_retried_and_gets_the_element(
 def test_element_popped_but_not_delivered_before_an_upgrade_is_requeued(
     server: TCPServer, node: PromptNode
 ) -> None:
-    agree_on(node.store, PROGRAM.level)
     write(node.store, b"UNREAD", b"m former 1", b"LPUSH", b"q", b"element")
 
     server.service.pop_acks.cron()

@@ -9,9 +9,8 @@ import pytest
 
 from kvstore.connections.listener import TCPServer
 from kvstore.state.unacked_pops import delivery_name
-from kvstore.version import PROGRAM
 from tests.raft.support.clock import SteppedClock
-from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, blocked, client_of
+from tests.support.in_process.prompt_node import PromptNode, RawClient, blocked, client_of
 from tests.support.processes.cluster import eventually
 from tests.support.states import write
 
@@ -26,8 +25,7 @@ end"""
 
 
 @pytest.fixture
-def r(server: TCPServer, node: PromptNode) -> Any:
-    agree_on(node.store, PROGRAM.level)
+def r(server: TCPServer) -> Any:
     return client_of(server)
 
 

@@ -15,8 +15,7 @@ import pytest
 
 from kvstore.connections.connection_states import ConnectionState
 from kvstore.connections.listener import TCPServer
-from kvstore.version import PROGRAM
-from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, blocked
+from tests.support.in_process.prompt_node import RawClient, blocked
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 
 _TEXT = Path(__file__).with_name("blocking_cases.txt").read_text()
@@ -24,10 +23,7 @@ _TEXT = Path(__file__).with_name("blocking_cases.txt").read_text()
 
 @pytest.mark.slow
 @pytest.mark.parametrize("story", _TEXT.strip().split("\n\n"))
-def test_blocked_clients_get_the_same_replies_as_from_redis(
-    server: TCPServer, node: PromptNode, story: str
-) -> None:
-    agree_on(node.store, PROGRAM.level)
+def test_blocked_clients_get_the_same_replies_as_from_redis(server: TCPServer, story: str) -> None:
     lines = [line.split(" ", 2) for line in story.splitlines()]
     talks = {name: RawClient(server) for name, _, _ in lines}
 

@@ -8,8 +8,7 @@ import pytest
 import redis
 
 from kvstore.connections.listener import TCPServer
-from kvstore.version import PROGRAM
-from tests.support.in_process.prompt_node import PromptNode, agree_on
+from tests.support.in_process.prompt_node import PromptNode
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster, eventually
 
 pytestmark = pytest.mark.slow
@@ -51,8 +50,7 @@ def _last_reply(port: int, blocks: str, requests: list[list[str]]) -> Any:
 
 
 @pytest.fixture
-def port(server: TCPServer, node: PromptNode) -> int:
-    agree_on(node.store, PROGRAM.level)
+def port(server: TCPServer) -> int:
     return int(server.socket.getsockname()[1])
 
 

@@ -6,18 +6,14 @@ import pytest
 
 from kvstore.connections.listener import TCPServer
 from kvstore.protocol.resp import encode_request
-from kvstore.version import PROGRAM
-from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, client_of
+from tests.support.in_process.prompt_node import RawClient, client_of
 
 LIBRARY = "#!lua name=mine\nredis.register_function('one', function() return 1 end)"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wanted", ["functions", ""])
-def test_replica_can_request_an_rdb_file_without_keys(
-    server: TCPServer, node: PromptNode, wanted: str
-) -> None:
-    agree_on(node.store, PROGRAM.level)
+def test_replica_can_request_an_rdb_file_without_keys(server: TCPServer, wanted: str) -> None:
     with client_of(server) as client:
         client.set("a-key", "v")
         client.function_load(LIBRARY)

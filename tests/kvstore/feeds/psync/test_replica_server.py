@@ -22,13 +22,11 @@ from kvstore.persistence.snapshots import SnapshotReader
 from kvstore.protocol.resp import encode_request
 from kvstore.state import replica_stream
 from kvstore.state.replica_stream import PING, REPLICA_STREAM, ReplicaStream
-from kvstore.version import PROGRAM
 from raft.util.clock import Clock
 from tests.raft.support.clock import SteppedClock
 from tests.support.in_process.prompt_node import (
     PromptNode,
     RawClient,
-    agree_on,
     client_of,
     connect,
     serving,
@@ -42,7 +40,6 @@ Start = Callable[[SnapshotReader, Path], subprocess.Popen[bytes]]
 @pytest.fixture
 def server(clock: SteppedClock, node: PromptNode, tmp_path: Path) -> Iterator[TCPServer]:
     with serving(node, tmp_path, "--data-dir", str(tmp_path), clock=clock) as server:
-        agree_on(node.store, PROGRAM.level)
         yield server
 
 

@@ -13,16 +13,9 @@ from kvstore.feeds.tracking.tracker import Tracker
 from kvstore.feeds.tracking.tracking_table import ClientCache, TrackingMode
 from kvstore.protocol.replies import OK
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
-from kvstore.version import PROGRAM
-from tests.support.in_process.prompt_node import PromptNode, RawClient, agree_on, blocked, client_of
+from tests.support.in_process.prompt_node import PromptNode, RawClient, blocked, client_of
 from tests.support.processes.cluster import eventually
 from tests.support.states import write
-
-
-@pytest.fixture
-def server(server: TCPServer, node: PromptNode) -> TCPServer:
-    agree_on(node.store, PROGRAM.level)
-    return server
 
 
 def id_of(client: RawClient) -> int:

@@ -10,14 +10,12 @@ import redis
 
 from kvstore.statistics import recent
 from kvstore.statistics.recent import Sampler
-from kvstore.version import PROGRAM
-from tests.support.in_process.prompt_node import RawClient, agree_on, blocked, client_of
+from tests.support.in_process.prompt_node import RawClient, blocked, client_of
 from tests.support.processes.cluster import ask, eventually
 
 
 @pytest.fixture
-def client(server, node):
-    agree_on(node.store, PROGRAM.level)
+def client(server):
     with client_of(server) as connected:
         yield connected
 
