@@ -28,9 +28,10 @@ from kvstore.execution.executor import Executor
 from kvstore.execution.request import Request
 from kvstore.feeds.output_buffers import ReplySender, Sendable
 from kvstore.persistence.state_machine import StoreMachine, write_results
-from kvstore.protocol.replies import ChunkedBytes, (
+from kvstore.protocol.replies import (
     REPLIES_BYTES_MAX,
     Argv,
+    ChunkedBytes,
     Encoded,
     Reply,
     join_encoded,
