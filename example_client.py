@@ -498,7 +498,7 @@ def _connect_and_run(options: argparse.Namespace, command: Sequence[str]) -> int
         goes_on = options.load and isinstance(error, KVError)
         return _fail(f"{error}\n{CONTINUE_HINT}" if goes_on else str(error))
     except ImportError as error:
-        return _fail(explain_import_error(error) or str(error))
+        return _fail(explain_import_error(error))
     except KeyboardInterrupt:
         _fail(f"Interrupted. {CONTINUE_HINT if options.load else ''}".rstrip())
         return EXIT_INTERRUPTED

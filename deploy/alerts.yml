@@ -1,5 +1,5 @@
-# Alerts for Prometheus. docs/PRODUCTION.md installs them, and `kv-cluster manual NAME` prints the annotations of
-# each. The first group is for what no node can report: silence, and trends.
+# Alerts for Prometheus. docs/PRODUCTION.md installs them, and `kv-cluster manual NAME` prints
+# each rule. The first group is for what no node can report: silence, and trends.
 groups:
   - name: kv-store
     rules:

@@ -5,7 +5,7 @@ from kvstore import KVStoreClient
 
 from __future__ import annotations
 
-from kvstore.startup import check_python, explain_import_error
+from kvstore.startup import check_python
 
 check_python()
 
@@ -20,8 +20,6 @@ def __getattr__(name: str) -> object:
     """Import the client library lazily, so that ``kvstore.errors`` alone stays cheap."""
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    try:
-        from kvstore.client import KVStoreClient
-    except ImportError as error:
-        raise ImportError(explain_import_error(error) or str(error)) from error
+    from kvstore.client import KVStoreClient
+
     return KVStoreClient

@@ -236,7 +236,7 @@ def _make_certificates(options: argparse.Namespace) -> None:
     try:
         from kvstore.manager import certificates
     except ImportError as error:
-        why = explain_import_error(error) or f"a package does not fit: {error}"
+        why = explain_import_error(error)
         raise ManagerError(f"no certificates can be made: {why}") from None
     directory = Path(options.to)
     if directory.exists() and not directory.is_dir():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from textwrap import fill
+from textwrap import dedent, fill
 from typing import Final
 
 from kvstore.health.codes import Code
@@ -28,19 +28,13 @@ def explain_problem(typed: str) -> str:
 
 
 def explain_alert(typed: str, rules_file: Path | None) -> str:
-    """Return the summary and description of the Prometheus alert with this name, or else ""."""
+    """Return the rule of the Prometheus alert with this name, as it is in the file, or else ""."""
     rules = rules_file.read_text(encoding="utf-8") if rules_file else ""
-    pattern = rf"- alert: ({re.escape(typed)})\n.*?annotations:(?: [&*](\w+))?"
-    alert = re.search(pattern, rules, re.DOTALL | re.IGNORECASE)
-    if alert is None:
-        return ""
-    # The annotations may be a YAML alias (*name). They are then found at its anchor (&name).
-    name, alias = alert.groups()
-    rest = rules.partition(f"&{alias}")[2] if alias else rules[alert.end() :]
-    # A template such as {{ $labels.instance }} becomes INSTANCE.
-    rest = re.sub(r"\{\{ \$(?:labels\.)?(\w+).*?\}\}", lambda field: field[1].upper(), rest)
-    found = re.match(r'\s+summary: "(.*)"\s+description: "(.*)"', rest)
-    return _paragraphs(f"{name}: {found[1]}.", found[2]) if found else ""
+    # The rule goes on for as long as its lines are indented further than the first.
+    rule = re.search(
+        rf"^( *)- alert: {re.escape(typed)}(\n\1 .*)+", rules, re.IGNORECASE | re.MULTILINE
+    )
+    return dedent(rule[0]) if rule else ""
 
 
 def _paragraphs(*texts: str) -> str:

@@ -1,8 +1,5 @@
 """The entry point of ``python -m tests.fuzzing``."""
 
-from tests.support import missing_dependencies  # noqa: F401  # first: it explains errors
-
-# isort: split
 import logging
 import sys
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -12,7 +11,7 @@ from typing import Final
 
 import pytest
 
-from kvstore.startup import PACKAGES, PROGRAMS
+from kvstore.startup import PROGRAMS
 from kvstore.version import VERSION
 from tests.support.program import ROOT
 
@@ -87,96 +86,15 @@ def test_programs_find_their_packages_in_python_isolated_mode(script: str, tmp_p
     assert done.stdout.decode() == f"{script} {VERSION}\n", done.stderr
 
 
-@pytest.mark.parametrize(
-    ("program", "file", "text"),
-    [
-        ("kv-cluster", "raft/__init__.py", "import pkg_resources_of_old"),
-        ("kv-store-server", "raft.py", ""),
-    ],
-)
-def test_startup_error_names_the_package_that_shadows_the_raft_package(
-    program: str, file: str, text: str, tmp_path: Path
-) -> None:
+def test_program_gives_advice_in_one_line_if_another_module_is_named_raft(tmp_path: Path) -> None:
     """PyPI has a package called ``raft``, and users have modules of their own."""
-    (tmp_path / file).parent.mkdir(exist_ok=True)
-    (tmp_path / file).write_text(text)
-
-    done = run("-c", INSTALLED, program, path=tmp_path)
-
-    name = file.partition("/")[0].removesuffix(".py")
-    assert done.returncode == 1
-    assert done.stderr.startswith(f"{program}: {tmp_path / file} is another package named {name}")
-    assert done.stderr.count("\n") == 1
-
-
-@pytest.mark.parametrize(
-    ("module", "name", "lacks", "file"),
-    [
-        ("benchmarks.compare", "compare.py", "psutil", "requirements.txt"),
-        ("benchmarks.overload", "overload.py", "redis", "requirements-dev.txt"),
-        ("tests.cluster.chaos", "chaos", "redis", "requirements-dev.txt"),
-        ("tests.simulated.consensus.batch", "batch.py", "coverage", "requirements-dev.txt"),
-    ],
-)
-def test_developer_tool_says_how_to_install_a_missing_package(
-    module: str, name: str, lacks: str, file: str, tmp_path: Path
-) -> None:
-    (tmp_path / "sitecustomize.py").write_text(f"import sys; sys.modules['{lacks}'] = None")
-    done = run("-m", module, path=tmp_path)
-
-    assert done.returncode == 1
-    assert done.stderr.startswith(f"{name}: this Python has no {lacks}: pip install -r {file}, or")
-    assert done.stderr.count("\n") == 1
-
-
-def test_developer_tool_names_a_missing_executable() -> None:
-    start = "import benchmarks, subprocess; subprocess.run(['no-such-server'])"
-    assert run("-c", start).stderr == (
-        "-c: this needs the program no-such-server: install it, or add its directory to PATH\n"
-    )
-    assert "Traceback" in run("-c", "import benchmarks; open('no-such-file')").stderr
-
-
-def test_importing_the_client_fails_clearly_if_another_module_is_named_raft(
-    tmp_path: Path,
-) -> None:
     (tmp_path / "raft.py").touch()
-    done = run("-c", "from kvstore import KVStoreClient", path=tmp_path)
 
-    last = done.stderr.splitlines()[-1]
-    assert last.startswith(f"ImportError: {tmp_path}/raft.py is another package named raft")
+    done = run("-c", INSTALLED, "kv-cluster", path=tmp_path)
 
-
-@pytest.mark.parametrize(
-    ("left", "code"),
-    [
-        ("", "import kvstore.client"),
-        ("", "import sys; sys.argv = ['kv-store-server']; import kv_store_server"),
-        ("__pycache__", "from kvstore import KVStoreClient"),
-        ("__init__.py", "import sys; sys.argv = ['kv-store-server']; import kv_store_server"),
-    ],
-)
-def test_programs_say_how_to_reinstall_a_missing_or_mismatched_raft_package(
-    tmp_path: Path, left: str, code: str
-) -> None:
-    for name in ("kvstore", "kv_store_server.py"):
-        copy = shutil.copytree if (ROOT / name).is_dir() else shutil.copy
-        copy(ROOT / name, tmp_path / name)
-    if left:
-        (tmp_path / "raft/__pycache__").mkdir(parents=True)
-    if left == "__init__.py":
-        (tmp_path / "raft/__init__.py").write_text(f'{PACKAGES["raft"]}"""')
-
-    done = subprocess.run(
-        [sys.executable, "-ES", "-c", code],
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-
-    assert done.stderr.endswith(" -m pip install --force-reinstall --no-deps .\n")
-    assert "durable-raft" in done.stderr and "pip install raft" not in done.stderr
+    assert done.returncode == 1
+    assert done.stderr.startswith("kv-cluster: No module named 'raft.")
+    assert done.stderr.endswith("in a virtual environment of its own\n")
 
 
 def test_importing_kvstore_errors_loads_only_a_few_modules() -> None:

@@ -71,9 +71,9 @@ def test_every_alert_can_be_looked_up_by_name_in_the_manual(capsys):
         show_manual([name])
         shown[name] = capsys.readouterr().out
 
-    assert [name for name, text in shown.items() if not text.startswith(f"{name}: ")] == []
-    assert "INSTANCE does not answer.\n\nIts process has ended" in shown["NodeIsDown"]
-    assert "MEMBER has the problem CODE." in shown["LinkIsCut"]
+    assert [name for name, text in shown.items() if not text.startswith(f"- alert: {name}\n")] == []
+    assert "Its process has ended" in shown["NodeIsDown"]
+    assert {text.count("- alert:") for text in shown.values()} == {1}
 
 
 def test_manual_explains_the_fix_for_every_problem_code(capsys):

@@ -157,7 +157,7 @@ def test_client_library_needs_only_the_standard_library(installed: Installation)
     """The library works after ``pip install --no-deps``, and kv-cluster names what it lacks."""
     installed.run(sys.executable, "-S", "-c", "import kvstore; kvstore.KVStoreClient().close()")
 
-    with pytest.raises(AssertionError, match="kv-cluster: this Python has no psutil: pip install"):
+    with pytest.raises(AssertionError, match="kv-cluster: No module named 'psutil': pip install"):
         installed.run(sys.executable, "-S", installed.program("kv-cluster"), "--action=status")
 
 

@@ -8,9 +8,6 @@ The suite skips the tests that can't run against an external server. ``_LEFT_OUT
 
 from __future__ import annotations
 
-from tests.support import missing_dependencies  # noqa: F401  # first: it explains errors
-
-# isort: split
 import argparse
 import re
 import subprocess

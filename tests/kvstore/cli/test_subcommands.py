@@ -245,7 +245,7 @@ def test_every_cli_flag_belongs_to_a_subcommand() -> None:
         ("status --w", "--wait --watch"),
         ("manual quicks", "quickstart"),
         ("completion z", "zsh"),
-        ("backup a", ""),  # no candidates, so bash completes file names
+        ("backup ot", "other"),
         ("stop n", "node1 node2"),
         ("restart --data-dir other n", "north-1"),
         ("stop --data-dir missing n", ""),
@@ -257,7 +257,9 @@ def test_bash_completion_offers_subcommands_and_their_arguments(typed: str, offe
         Path(directory).mkdir()
         nodes = dict.fromkeys(names, NodeRecord(7000))
         ClusterRecord("id", 7000, nodes).save(Path(directory, RECORD_NAME))
-    press_tab = f"COMP_WORDS=(kv-cluster {typed}); COMP_CWORD={len(typed.split())}; _kv_cluster"
+    press_tab = (
+        f"COMP_WORDS=(kv-cluster {typed}); COMP_CWORD={len(typed.split())}; _shtab_kv_cluster"
+    )
     script = f"{completion_script('bash')}\n{press_tab}; echo ${{COMPREPLY[*]}}"
 
     assert subprocess.check_output(["bash", "-c", script], text=True).strip() == offered

@@ -483,7 +483,7 @@ def test_manager_says_how_to_install_a_missing_package():
     )
 
     assert done.returncode == 1
-    assert done.stderr.startswith("cluster_manager.py: this Python has no psutil: pip install -r")
+    assert done.stderr.startswith("cluster_manager.py: No module named 'psutil': pip install -r")
 
 
 @pytest.mark.parametrize(

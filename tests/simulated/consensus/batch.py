@@ -8,9 +8,6 @@ command that replays each failure. Coverage is measured only for the first seeds
 
 from __future__ import annotations
 
-from tests.support import missing_dependencies  # noqa: F401  # first: it explains errors
-
-# isort: split
 import argparse
 import multiprocessing
 import os
