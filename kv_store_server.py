@@ -111,7 +111,7 @@ from kvstore.system.memory_pools import compute_share_bytes, read_pools
 from kvstore.system.process_arguments import hide_secrets
 from kvstore.system.sd_notify import notify, show_status
 from kvstore.text import manual_links
-from kvstore.version import PROGRAM
+from kvstore.version import OLDEST_PEER, PROGRAM
 from kvstore.watchdog.dependency_checks import DependencyChecks
 from kvstore.watchdog.user_files import UserFiles
 from kvstore.watchdog.watchdog import HealthChecks
@@ -335,6 +335,7 @@ class Server:
                 ": copy the cluster secret file of a node that is in the cluster to the refused node. "
                 f"This node uses {self._secret.path}. Each node logs the name of its file when it starts"
             ),
+            level_min=OLDEST_PEER.level,
         )
         # Open the data directory, and read this node's identity from it.
         self._disk = wait_for_host(self._open_directory)
@@ -694,6 +695,7 @@ def node_config(settings: Settings) -> NodeConfig:
         lease_reads=settings.read_mode == "lease",
         log_bytes_max=settings.log_bytes_max,
         program=PROGRAM,
+        level_min=OLDEST_PEER.level,
         early_failover=settings.early_failover,
         silence_timeout_min_s=settings.silence_timeout_min_s,
         preferred_leader=settings.preferred_primary or "",

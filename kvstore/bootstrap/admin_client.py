@@ -16,13 +16,12 @@ from kvstore.bootstrap.bootstrap_answers import Silence
 from kvstore.errors import AccessError, BusyError
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from kvstore.protocol.line_client import LineClient
-from kvstore.server_commands import admin_commands
 from kvstore.settings.address import Address
 from kvstore.version import PROGRAM
 from raft.core.membership import Identity, Member
-from raft.transport.admin_requests import LegacyPeerError, send_admin_request
+from raft.transport.admin_requests import send_admin_request
 from raft.transport.frames import FrameError
-from raft.transport.peer_auth import PeerAuth, PeerAuthError
+from raft.transport.peer_auth import OutdatedPeerError, PeerAuth, PeerAuthError
 from raft.util.json_input import parse_json
 
 log = logging.getLogger(__name__)
@@ -33,10 +32,7 @@ JOIN_REPLY_BYTES_MAX: Final = 64 * 1024
 
 @dataclass(frozen=True)
 class AdminClient:
-    """Sends admin requests to other nodes' peer ports, authenticated by the cluster secret.
-
-    Versions before 0.4.0 answer such requests only on their client ports.
-    """
+    """Sends admin requests to other nodes' peer ports, authenticated by the cluster secret."""
 
     me: Identity
     boot_id: str
@@ -75,14 +71,11 @@ class AdminClient:
                     self.me, self.boot_id, PROGRAM, to, line, self.auth, timeout_s=JOIN_TIMEOUT_S
                 )
                 answer = parse_json(text)
+            except OutdatedPeerError as error:
+                # Don't try the client port, where that node's cluster might admit us as a member.
+                return {"status": "ERROR", "code": BusyError.code, "message": str(error)}
             except PeerAuthError as error:
-                message = str(error)
-                if isinstance(error, LegacyPeerError):
-                    message = (
-                        f"{address} runs version 0.1.0, which can't prove that it belongs to the "
-                        "cluster: upgrade it, or start this node with --access-optional"
-                    )
-                refusal = {"status": "ERROR", "code": AccessError.code, "message": message}
+                refusal = {"status": "ERROR", "code": AccessError.code, "message": str(error)}
             except ssl.SSLError as error:
                 why = getattr(error, "verify_message", error.reason)
                 message = f"no TLS between this node and {to}: {why}"
@@ -100,9 +93,8 @@ class AdminClient:
                 return answer if isinstance(answer, dict) else None
         if self.auth.is_required():
             return refusal  # Don't fall back to the client port, which is not authenticated.
-        # The request on the peer port has failed, so try the client port. That is needed during an
-        # upgrade from an old version. The nodes may then have different cluster secrets, or none,
-        # and so can't authenticate on the peer port.
+        # The request on the peer port has failed, so try the client port. While authentication is
+        # optional, the nodes may have different cluster secrets, and so can't use the peer port.
         answer = found if line == "STATUS" else request_as_client(address, line)
         if isinstance(answer, Silence) or answer.get("code") == AccessError.code:
             return refusal
@@ -120,9 +112,6 @@ class AdminClient:
         answer = self.request(address, f"MEMBER JOIN {who}{role}")
         if answer is None:
             return None
-        # A version that does not support witnesses rejects the extra argument with its usage text.
-        if me.witness and error_kind(answer.get("message")) is ErrorKind.MEMBER_USAGE:
-            return {"code": BusyError.code, "message": admin_commands.NO_WITNESS_YET}
         primary = answer.get("primary")
         if answer.get("code") == "NOT_PRIMARY" and isinstance(primary, dict) and redirects:
             next_address = Address(str(primary["host"]), int(primary["port"]))

@@ -40,10 +40,6 @@ class ErrorKind(Enum):
     WITNESS_HAS_NO_DATA = r"this node is a witness"
     NODE_HAS_NO_PASSWORD = r"--password-file"
 
-    # An old node that does not know an argument of the MEMBER command replies with the command's
-    # usage text, which contains these words.
-    MEMBER_USAGE = r"MEMBER LIST"
-
     # Errors from the operating system or OpenSSL. They are matched by text too, because a report or
     # a log line has no exception object.
     CERTIFICATE_EXPIRED = r"certificate has expired"

@@ -52,11 +52,11 @@ from kvstore.version import PROGRAM, WITNESS_LEVEL
 from raft.core.entries import encode_entries
 from raft.core.errors import NotLeaderError, RaftError
 from raft.core.membership import Identity, Member, MemberId, Membership, new_id
-from raft.core.messages import FIRST_VERSION
 from raft.core.ready import Role
 from raft.node import RaftNode
 from raft.status import MemberStatus, NodeStatus
 from raft.transport.frames import FrameError, Hello
+from raft.transport.peer_auth import OutdatedPeerError
 
 log = logging.getLogger(__name__)
 
@@ -389,20 +389,26 @@ def _check_newcomer_reachable(node: RaftNode, newcomer: Member, boot_id: str) ->
     """
     try:
         answer = node.peers.probe_address(newcomer)
+    except OutdatedPeerError as error:
+        raise BusyError(str(error)) from None
     except (OSError, FrameError, ValueError) as error:  # an invalid host name raises ValueError
         found = getattr(error, "strerror", None) or str(error)
     else:
-        if answer is None or (answer.sender, answer.boot_id) == (newcomer.member_id, boot_id):
-            # ``answer`` is None if the joining node accepted the connection but stayed silent.
-            # Assume that it runs version 0.1.0, which stays silent until it has joined.
-            peer_version = answer.peer_version if isinstance(answer, Hello) else FIRST_VERSION
-            if peer_version.level >= (level := node.internal.cluster_level):
+        if answer is None:
+            found = "nothing answers in time"
+        elif isinstance(answer, Hello) and (answer.sender, answer.boot_id) == (
+            newcomer.member_id,
+            boot_id,
+        ):
+            its, level = answer.peer_version, node.internal.cluster_level
+            if its.level >= level:
                 return
             raise BusyError(
-                f"{newcomer.node_id} runs version {peer_version.version} of level {peer_version.level}, or does "
-                f"not answer in time; the members have agreed on level {level}: start a newer version"
+                f"{newcomer.node_id} runs version {its.version} of level {its.level}; the members "
+                f"have agreed on level {level}: start a newer version"
             )
-        found = "another node answers"
+        else:
+            found = "another node answers"
     where = Address(newcomer.host, newcomer.peer_port)
     raise BusyError(
         f"{newcomer.node_id} can't be reached by its peers at {where} ({found}): start it with an "

@@ -13,6 +13,9 @@ One check deletes a limited number of keys. If more are due, the next check may 
 those deletions are applied (``kvstore/service/cleanup_pace.py``). An idle primary skips the checks
 until a key is about to expire (``raft/driver/idleness.py``).
 
+If the cluster level is below that of ``OLDEST_PEER``, the primary raises it and proposes nothing
+else. Requests wait for that entry (``RequestTracker.awaits_level``).
+
 The first entries of a new cluster's log are built here too.
 """
 
@@ -33,7 +36,7 @@ from kvstore.state.entry_payload import (
 from kvstore.state.node_numbers import assign_node_numbers, decode_node_numbers, encode_node_numbers
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import DATABASE_COUNT, NODE_NUMBERS, PEER_AUTH_REQUIRED
-from kvstore.version import NODE_NUMBERS_LEVEL, PROGRAM
+from kvstore.version import OLDEST_PEER, PROGRAM
 from raft.apply.cluster_clock import ClusterClock
 from raft.core.membership import MemberId, Membership
 from raft.core.messages import PeerVersion
@@ -88,6 +91,10 @@ def due_payloads(
         # from which it learns the cluster's time.
         return ()
     now_ms = node.cluster_clock.now_ms()
+    if store.cluster_level.level < OLDEST_PEER.level:
+        # This program writes no entry of such a level. It need not wait for members that are down,
+        # because the handshake refuses any that returns with a lower level than this entry's.
+        return [_encode_level(now_ms, OLDEST_PEER)]
     payloads = [
         *due_level_entry(node, store),
         *due_clock_entry(node, store),
@@ -144,8 +151,12 @@ def due_level_entry(node: PrimaryNode, store: KeyValueStore) -> list[bytes]:
     lowest = min((PROGRAM, *node.peers.versions()), key=lambda each: each.level)
     if lowest.level <= store.cluster_level.level:
         return []
-    argv = [b"LEVEL", b"%d" % lowest.level, lowest.version.encode()]
-    return [encode_payload(node.cluster_clock.now_ms(), argv)]
+    return [_encode_level(node.cluster_clock.now_ms(), lowest)]
+
+
+def _encode_level(timestamp_ms: int, program: PeerVersion) -> bytes:
+    """Return the entry that raises the cluster level to the level of ``program``."""
+    return encode_payload(timestamp_ms, [b"LEVEL", b"%d" % program.level, program.version.encode()])
 
 
 def due_clock_entry(node: PrimaryNode, store: KeyValueStore) -> list[bytes]:
@@ -154,8 +165,6 @@ def due_clock_entry(node: PrimaryNode, store: KeyValueStore) -> list[bytes]:
     TTLs count by *cluster time*, a steady clock that nobody can set. The entry records the new
     difference between Unix time and cluster time.
     """
-    if store.cluster_level.level == 1:
-        return []
     offset_ms = node.due_clock_offset_ms(store.cluster_level.clock_offset_ms)
     if offset_ms is None:
         return []
@@ -164,7 +173,7 @@ def due_clock_entry(node: PrimaryNode, store: KeyValueStore) -> list[bytes]:
 
 def due_peer_auth_entry(node: PrimaryNode, store: KeyValueStore) -> list[bytes]:
     """The entry that makes peer authentication mandatory, once all members have authenticated."""
-    if store.cluster_level.level == 1 or store.system_value(PEER_AUTH_REQUIRED):
+    if store.system_value(PEER_AUTH_REQUIRED):
         return []
     if node.peers.unauthenticated_members():
         return []
@@ -179,8 +188,6 @@ def due_node_numbers_entry(node: PrimaryNode, store: KeyValueStore) -> list[byte
 
     These numbers make client ids unique across the cluster.
     """
-    if store.cluster_level.level < NODE_NUMBERS_LEVEL:
-        return []
     numbers = decode_node_numbers(store.system_value(NODE_NUMBERS))
     changed = assign_node_numbers(numbers, {each.member_id for each in node.membership.members})
     if changed == numbers:
@@ -202,9 +209,8 @@ def bootstrap_payloads(
     # After a restore, the store's time should stay at the time of the backup. The timestamp 0
     # achieves that, because the store never moves its time back.
     timestamp_ms = 0 if is_restored else now_ns // 1_000_000
-    level, version, _ = PROGRAM
     payloads = [
-        encode_payload(timestamp_ms, [b"LEVEL", b"%d" % level, version.encode()]),
+        _encode_level(timestamp_ms, PROGRAM),
         encode_payload(timestamp_ms, [b"RENEW", b"%d" % (now_ns // 1000)]),
         encode_payload(timestamp_ms, _PEER_AUTH_REQUEST),
     ]

@@ -34,6 +34,10 @@ class NodeConfig:
     ``program``: the application's version. It includes a number, ``level``, that says which
     commands the state machine understands (see ``StateMachine.level``).
 
+    ``level_min``: a node takes no request while its state machine has a lower level. The application
+    must raise the level by a periodic command. Give the same value to ``PeerAuth``, which then
+    refuses the peers that would not understand that command.
+
     ``early_failover``: while there are requests, a silent leader is replaced within about a second.
     A leader that is slow, or can't reach one of the voters, is replaced after some seconds.
 
@@ -58,6 +62,7 @@ class NodeConfig:
     preferred_leader: str = ""
     refuse_when_stalled: bool = False
     silence_timeout_min_s: float = 0.3
+    level_min: int = 0
 
     def in_ticks(self) -> RaftConfig:
         """Convert to the core's config. Raises ValueError if the timeouts are inconsistent."""

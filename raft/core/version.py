@@ -23,6 +23,7 @@ from typing import Final
 
 VERSION: Final = "0.15.0"
 PROTOCOL: Final = 9
+PEER_PROTOCOL_MIN: Final = 9  # The handshake refuses a peer with a lower protocol.
 
 FORWARDING_PROTOCOL: Final = 6
 # The protocol version that introduced chunked commands. It adds a kind of log entry, so it may be

@@ -159,6 +159,16 @@ class RequestTracker:
         return self._config.refuse_when_stalled and self._core.is_log_stalled
 
     @property
+    def awaits_level(self) -> bool:
+        """Whether requests must wait until the state machine has reached ``level_min``.
+
+        Either this node has yet to apply the entry that raised the level, or the leader has yet to
+        propose it. No command of a caller may get into the log before that entry. This needs no
+        lock.
+        """
+        return self._machine.level < self._config.level_min
+
+    @property
     def has_requests(self) -> bool:
         """Whether a request is pending, or has come since the last ``take_has_requests`` call."""
         return self._has_had_requests or not self.is_empty
@@ -289,6 +299,8 @@ class RequestTracker:
             raise self._core.not_leader_error()
         if self._lease.must_wait():
             raise NoLeaderError("the last leader's lease has not run out; try again")
+        if self.awaits_level:
+            raise NoLeaderError("the leader has yet to apply its log; try again")
 
     def _check_can_serve(self) -> None:
         """Raise NotLeaderError or NoLeaderError if this node can't serve, even via a leader."""
@@ -356,6 +368,8 @@ class RequestTracker:
     def _has_writable_leader(self) -> bool:
         """Whether there is a leader that takes writes, as far as this node knows."""
         core = self._core
+        if self.awaits_level:
+            return False
         if core.role is not Role.LEADER:
             return core.serving_id is not None and self.forwarder.is_open
         is_ready = self._cluster_clock.is_synchronized and not self._lease.must_wait()
@@ -370,7 +384,7 @@ class RequestTracker:
         # known not to have run, whereas a forwarded one has an unknown outcome.
         is_behind = core.leaders_commit_index - self._applier.applied_index > APPLY_LAG_MAX
         is_lagging = core.lagging_ticks > FORWARDING_LAG_TICKS_MAX
-        return core.is_term_durable and not (is_behind or is_lagging)
+        return core.is_term_durable and not (is_behind or is_lagging or self.awaits_level)
 
     def writable_leader(self) -> WritableLeader | None:
         """Return the leader that a write would go to now, or None if the write would have to wait.

@@ -12,20 +12,15 @@ from contextlib import closing
 from typing import Final
 
 from raft.core.membership import Identity, Member
-from raft.core.messages import PeerVersion
+from raft.core.messages import FIRST_VERSION, PeerVersion
 from raft.transport.frames import FrameType, Hello, Refused, encode_admin_frame
 from raft.transport.handshake import CONNECT_TIMEOUT_S, NO_CLUSTER, receive_admin_frame
-from raft.transport.peer_auth import PeerAuth, PeerAuthError
+from raft.transport.peer_auth import OutdatedPeerError, PeerAuth, explain_outdated_peer
 from raft.transport.sockets import refuse_self_connection
 
-# This is short because of version 0.1.0. When such a node asks to join the cluster, we probe its
-# address, but it answers no handshake until it has joined. The probe must time out before that node
-# stops waiting for our reply to its join request.
+# This is short because a node that asks to join is probed at its address. The probe must time out
+# before that node stops waiting for the reply to its request.
 HANDSHAKE_TIMEOUT_S: Final = 2.0
-
-
-class LegacyPeerError(PeerAuthError):
-    """The peer runs version 0.1.0, which supports neither authentication nor admin requests."""
 
 
 def _make_hello(me: Identity, to: str, boot_id: str, own_version: PeerVersion) -> Hello:
@@ -70,13 +65,15 @@ def send_admin_request(
 ) -> bytes:
     """Send ``request`` to the peer port at ``address``, and return the reply.
 
-    Raises OSError, FrameError, PeerAuthError, or its subclass LegacyPeerError.
+    Raises OSError, FrameError, PeerAuthError, or its subclass OutdatedPeerError.
     """
     with closing(_connect(auth, address)) as sock:
         greeting = _make_hello(me, NO_CLUSTER, boot_id, own_version)
-        if isinstance(
-            auth.client_handshake(sock, greeting, HANDSHAKE_TIMEOUT_S, require_auth=True), Refused
-        ):
-            raise LegacyPeerError("it can't prove that it belongs here")
+        answer = auth.client_handshake(sock, greeting, HANDSHAKE_TIMEOUT_S, require_auth=True)
+        if isinstance(answer, Refused):  # Only protocol 1 refuses a handshake without a cluster id.
+            name = f"the node at {address[0]}:{address[1]}"
+            raise OutdatedPeerError(
+                explain_outdated_peer(name, FIRST_VERSION.version, own_version.version)
+            )
         sock.sendall(encode_admin_frame(FrameType.ADMIN_REQUEST, greeting.ids, request.encode()))
         return receive_admin_frame(sock, FrameType.ADMIN_REPLY, timeout_s)

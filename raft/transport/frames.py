@@ -40,6 +40,7 @@ from raft.core.entries import (
 )
 from raft.core.membership import MemberId, Membership
 from raft.core.messages import (
+    DEFAULT_VERSION,
     DIGEST_BYTES,
     FIRST_VERSION,
     AppendEntries,
@@ -144,7 +145,7 @@ class Hello(_Handshake):
     # in the listener's reply.
     host: str = ""
     peer_port: int = 0
-    peer_version: PeerVersion = FIRST_VERSION
+    peer_version: PeerVersion = DEFAULT_VERSION
     # For authentication (raft/transport/peer_auth.py). Both fields are hexadecimal.
     nonce: str = ""
     proof: str = ""

@@ -36,7 +36,7 @@ from typing import Final
 
 from raft.core.limits import APP_MESSAGES_BYTES_MAX
 from raft.core.membership import Identity, Member, MemberId, Membership
-from raft.core.messages import FIRST_VERSION, AppMessage, Message, PeerVersion
+from raft.core.messages import DEFAULT_VERSION, FIRST_VERSION, AppMessage, Message, PeerVersion
 from raft.transport.event_loop import EventLoop
 from raft.transport.frames import FrameError, Hello, Refused, encode_message
 from raft.transport.handshake import CONNECT_TIMEOUT_S
@@ -125,7 +125,7 @@ class PeerLink:
         connect: Callable[[tuple[str, int], float], socket.socket] | None = None,
         handshake_timeout_s: float = 5.0,
         send_timeout_s: float = 5.0,
-        own_version: PeerVersion = FIRST_VERSION,
+        own_version: PeerVersion = DEFAULT_VERSION,
     ) -> None:
         """``address`` is where the peer can dial this server, to send its replies.
 

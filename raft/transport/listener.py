@@ -37,7 +37,7 @@ from raft.transport.frames import (
     encode_handshake,
 )
 from raft.transport.handshake import NO_CLUSTER, receive_admin_frame, receive_handshake
-from raft.transport.peer_auth import PeerAuth
+from raft.transport.peer_auth import OutdatedPeerError, PeerAuth
 from raft.transport.sockets import (
     SocketReader,
     configure_socket,
@@ -324,10 +324,15 @@ class PeerListener:
     def _accept_invitation(self, inbound: _InboundConnection, hello: Hello) -> bool:
         """If this node has no cluster yet, accept the calling leader and join its cluster.
 
-        Return False if the node already has a cluster, or does not accept invitations.
+        Return False if the node already has a cluster, or does not accept invitations. Raises
+        OSError or FrameError.
         """
         if self._on_invited is None or self._started.is_set():
             return False
+        if objection := self.auth.find_version_objection(hello, self._own_version.version):
+            ids = hello.cluster_id, hello.to, hello.sender
+            inbound.sock.sendall(encode_handshake(Refused(*ids, self._boot_id, objection)))
+            raise OutdatedPeerError(objection)
         # Authenticate first. Joining is permanent, so otherwise any caller could pull this node
         # into its own cluster.
         answer = self._hello((hello.cluster_id, hello.to, hello.sender), self._me)
@@ -368,12 +373,9 @@ class PeerListener:
             )
         if hello.sender == me.member_id:
             return f"{mine}, so no other node can be that member: never start a copy of a data directory"
+        if objection := self.auth.find_version_objection(hello, self._own_version.version):
+            return objection
         if not hello.nonce and self.auth.is_required():
-            if hello.peer_version.is_protocol_1 and not self._own_version.is_protocol_1:
-                return (
-                    f"{hello.node_id} runs version {hello.peer_version.version}, which can't prove that it "
-                    f"belongs here: start version {self._own_version.version}"
-                )
             return (
                 f"{hello.node_id} does not prove that it knows the cluster's secret{self.auth.hint}"
             )

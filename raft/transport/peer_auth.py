@@ -11,7 +11,9 @@ With TLS all of this is encrypted, and both sides present a certificate first. A
 does not identify a node: clients may have one from the same authority.
 
 During rotation a node may know several secrets: it authenticates with the first, and accepts all.
-Version 0.1.0 can't authenticate. Unauthenticated peers are accepted while ``is_required`` is false.
+Unauthenticated peers are accepted while ``is_required`` is false.
+
+Each Hello also names its sender's version. Both sides refuse a peer that is too old.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
+from raft.core.version import PEER_PROTOCOL_MIN
 from raft.transport.frames import FrameError, Hello, Refused, encode_handshake
 from raft.transport.handshake import receive_handshake
 from raft.transport.sockets import TCP, Transport, is_beyond_loopback
@@ -33,6 +36,18 @@ NONCE_BYTES: Final = 16
 
 class PeerAuthError(FrameError):
     """The other side does not know the secret."""
+
+
+class OutdatedPeerError(PeerAuthError):
+    """The other side runs a version that is too old to be a peer."""
+
+
+def explain_outdated_peer(name: str, version: str, own_version: str) -> str:
+    """Say that the node ``name`` is too old to be a peer, and how to upgrade its cluster."""
+    return (
+        f"{name} runs version {version}, which can't serve beside version {own_version}: stop all "
+        f"nodes, and start them with version {own_version}. Once a majority runs it, there is no way back"
+    )
 
 
 def _no_secrets() -> Sequence[bytes]:
@@ -58,8 +73,14 @@ class PeerAuth:
         is_tls_optional: bool = False,
         hint: str = "",
         transport: Transport = TCP,
+        level_min: int = 0,
     ) -> None:
-        """``hint`` is appended to the error for a wrong secret, and says what to do."""
+        """``hint`` is appended to the error for a wrong secret, and says what to do.
+
+        A peer whose application has a lower level than ``level_min`` is refused. Use the value of
+        ``NodeConfig.level_min``.
+        """
+        self._level_min = level_min
         self._known_secrets = known_secrets
         self.is_required = is_required
         self._certificates = certificates
@@ -75,6 +96,13 @@ class PeerAuth:
     def certificate_alarm(self, now_s: float) -> str:
         """Why other nodes refuse this node's certificate, or soon will; "" if all is well."""
         return "" if self._certificates is None else self._certificates.alarm(now_s)
+
+    def find_version_objection(self, peer: Hello, own_version: str) -> str | None:
+        """Return why the sender of ``peer`` is too old for this node, or None if it is not."""
+        level, version, protocol = peer.peer_version
+        if level >= self._level_min and protocol >= PEER_PROTOCOL_MIN:
+            return None
+        return explain_outdated_peer(peer.node_id, version, own_version)
 
     # ---- The side that calls ----
 
@@ -100,8 +128,8 @@ class PeerAuth:
         """As the side that dials: send ``hello``, authenticate, and return the listener's reply.
 
         This node may accept several secrets. The reply's ``is_authenticated`` is True only if the
-        listener has authenticated with the first of them. Raises OSError, FrameError or
-        PeerAuthError.
+        listener has authenticated with the first of them. Raises OSError, FrameError,
+        PeerAuthError or its subclass OutdatedPeerError.
         """
         known = self._known_secrets()
         hello = replace(hello, nonce=secrets.token_hex(NONCE_BYTES) if known else "")
@@ -109,6 +137,8 @@ class PeerAuth:
         answer = receive_handshake(sock, timeout_s)
         if isinstance(answer, Refused):
             return answer
+        if objection := self.find_version_objection(answer, hello.peer_version.version):
+            raise OutdatedPeerError(objection)
         if known and answer.nonce:
             for secret in known:
                 if _proofs_match(answer.proof, _compute_proof(secret, "listener", hello, answer)):

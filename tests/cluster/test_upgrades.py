@@ -1,30 +1,35 @@
-"""Mixed-version clusters, during upgrades and downgrades."""
+"""Upgrades and downgrades: one node after the other, or all at once from an old level."""
 
 from __future__ import annotations
 
 import re
 import shutil
 import threading
-import time
+from collections.abc import Sequence
 from contextlib import suppress
-from itertools import islice
 from pathlib import Path
 from typing import Self
 
 import pytest
 
-from kvstore.errors import BadRequestError, KVError, NotPrimaryError, OutcomeUnknownError
+from kvstore.errors import (
+    BadRequestError,
+    KVError,
+    NoPrimaryError,
+    NotPrimaryError,
+)
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.protocol.replies import OK, Reply
 from kvstore.protocol.resp import encode_request
-from kvstore.version import PROGRAM
-from tests.raft.support.released import LAST_OF_A_LOWER_LEVEL, LAST_RELEASE, RELEASED, sampled
+from kvstore.version import OLDEST_PEER, PROGRAM
+from tests.raft.support.released import LAST_RELEASE, RELEASED, sampled
 from tests.support.processes.cluster import SHORT_TIMERS, STEADY_TIMERS, Cluster
-from tests.support.processes.older_server import older_program
+from tests.support.processes.older_server import PEERS, TOO_OLD, older_program
 from tests.support.program import copy_program
 
-LONG = "long " * 20_000  # Older versions store a value this long in one piece.
+LONG = "long " * 20_000  # Below level 6, a value this long is stored in one piece.
 VOTE_S = 60.0  # How long to wait for a new node to become a voter.
+STEP = f"stop all nodes, and start them with version {PROGRAM.version}"
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
@@ -42,6 +47,7 @@ def newer_version(directory: Path) -> Path:
         "kvstore/version.py": [
             (r'\bVERSION: Final = "[^"]*"', 'VERSION: Final = "9.9"'),
             (rf"level={PROGRAM.level},", f"level={level},"),
+            (rf'version="{OLDEST_PEER.version}"', f'version="{PROGRAM.version}"'),
         ],
         "kvstore/data/basic_types/strings.py": [
             (
@@ -61,8 +67,8 @@ def newer_version(directory: Path) -> Path:
 
 def restart(cluster: Cluster, node_id: str, program: Path) -> None:
     """Stop one node, start it with another version, and wait until it has caught up."""
-    cluster.run_program(program)
     cluster.kill(node_id)
+    cluster.run_program(program)
     cluster.start(node_id)
     cluster.await_in_sync()
 
@@ -70,6 +76,16 @@ def restart(cluster: Cluster, node_id: str, program: Path) -> None:
 def level(cluster: Cluster, node_id: str) -> object:
     status = cluster.status(node_id)
     return status and status.get("level", 1)
+
+
+def await_level(cluster: Cluster, node_ids: Sequence[str], wanted: int) -> None:
+    cluster.eventually(
+        lambda: {level(cluster, n) for n in node_ids} == {wanted}, f"the cluster level is {wanted}"
+    )
+
+
+def test_oldest_peer_is_the_first_release_of_the_level_before() -> None:
+    assert (PEERS[0], RELEASED[PEERS[0]].level) == (OLDEST_PEER.version, OLDEST_PEER.level)
 
 
 def test_newer_primary_refuses_a_new_command_until_all_members_support_it(tmp_path: Path) -> None:
@@ -91,10 +107,7 @@ def test_newer_primary_refuses_a_new_command_until_all_members_support_it(tmp_pa
 
         for node_id in ("node1", "node2"):
             restart(cluster, node_id, newer)
-        cluster.eventually(
-            lambda: {level(cluster, n) for n in cluster.node_ids} == {PROGRAM.level + 1},
-            "the members agree on the higher level",
-        )
+        await_level(cluster, cluster.node_ids, PROGRAM.level + 1)
         with cluster.resp(cluster.primary()) as client:
             assert client.ask("APPENDIX", "k", "b") == 2
         cluster.await_in_sync()
@@ -159,9 +172,8 @@ class Writers:
             value = self._last[number]
             while not self._are_done.is_set():
                 value += 1
-                with suppress(OutcomeUnknownError):  # Sessions of 0.1.0 end at the upgrade.
-                    client.set(f"writer {number}", value)
-                    self._last[number] = value
+                client.set(f"writer {number}", value)
+                self._last[number] = value
 
     def await_more(self) -> None:
         """Wait until each writer has had one more write acknowledged."""
@@ -180,7 +192,7 @@ class Writers:
                 assert found >= value
 
 
-@pytest.mark.parametrize("version", sampled(RELEASED, in_ci=(LAST_OF_A_LOWER_LEVEL, LAST_RELEASE)))
+@pytest.mark.parametrize("version", sampled(PEERS, in_ci=(PEERS[0], LAST_RELEASE)))
 def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
     tmp_path: Path, version: str
 ) -> None:
@@ -201,10 +213,7 @@ def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
             cluster.await_in_sync()
             writers.check()
 
-        cluster.eventually(
-            lambda: {level(cluster, n) for n in cluster.node_ids} == {PROGRAM.level},
-            "the members agree on this program's level",
-        )
+        await_level(cluster, cluster.node_ids, PROGRAM.level)
         with writers:
             writers.await_more()
         with cluster.client() as client:
@@ -224,7 +233,7 @@ def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
             assert cluster.ask(back, "STATUS")["version"] == version
             with cluster.resp(back) as connection:
                 assert connection.ask("GET", "long") == f"{LONG}end".encode()
-        elif version != "0.1.0":  # 0.1.0 can't report which version it needs.
+        else:
             cluster.run_program(older)
             cluster.kill(back)
             cluster.start(back)
@@ -234,7 +243,7 @@ def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
             )
 
 
-@pytest.mark.parametrize("version", sampled([*RELEASED][2:]))
+@pytest.mark.parametrize("version", sampled(PEERS))
 def test_pipelined_scripts_and_transactions_work_in_a_mixed_version_cluster(
     tmp_path: Path, version: str
 ) -> None:
@@ -267,17 +276,14 @@ def test_pipelined_scripts_and_transactions_work_in_a_mixed_version_cluster(
                     cluster.ask(cluster.primary(), f"FAILOVER TO {leader}")
                 assert cluster.primary([leader]) == leader
                 check(cluster)
-        cluster.eventually(
-            lambda: {level(cluster, n) for n in cluster.node_ids} == {PROGRAM.level},
-            "the members agree on this program's level",
-        )
+        await_level(cluster, cluster.node_ids, PROGRAM.level)
         check(cluster)
         cluster.await_in_sync()
 
 
-@pytest.mark.parametrize("version", sampled(RELEASED))
+@pytest.mark.parametrize("version", sampled(PEERS))
 def test_wiped_node_becomes_a_voter_again_under_a_primary_of_an_older_version(
-    tmp_path: Path, version: str, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, version: str
 ) -> None:
     """Otherwise the upgrade would be stuck: with only two voters, neither can be restarted."""
     older = older_program(tmp_path / "older", version)
@@ -293,7 +299,6 @@ def test_wiped_node_becomes_a_voter_again_under_a_primary_of_an_older_version(
 
         former_id, _ = member()
         cluster.run_program(SERVER_SCRIPT)
-        monkeypatch.setenv("KV_ACCESS_OPTIONAL", "true")  # 0.1.0 can't authenticate to its peers.
         cluster.kill(lost)
         shutil.rmtree(cluster.node(lost).directory)
         cluster.start(lost)
@@ -313,188 +318,110 @@ def test_wiped_node_becomes_a_voter_again_under_a_primary_of_an_older_version(
             assert client.get("k") == "while-it-leads"
 
 
-# Each of these commands creates a collection key.
-COLLECTIONS = ("HSET h a 1", "RPUSH l a b", "SADD s a", "ZADD z 1 a", "XADD x * a 1")
-SCRIPT = "return redis.call('SADD', 'from-script', 'a')"
+def fill(cluster: Cluster) -> str:
+    """Write data that the oldest release knows, part of it only to the log. Return the primary."""
+    with cluster.client() as client:
+        client.set("long", LONG)
+    cluster.await_in_sync()
+    cluster.manager.stop(report=lambda line: None)  # A node that stops saves its state.
+    cluster.heal()
+    primary = cluster.primary()
+    with cluster.resp(primary) as client:
+        for number in range(100):
+            assert client.ask("SET", f"key {number}", str(number)) == OK
+        assert client.ask("SET", "lasting", "v", "EX", "9000") == OK
+        assert client.ask("SET", "brief", "v", "PX", "300") == OK
+    return primary
 
 
-@pytest.mark.exhaustive
-def test_collection_commands_are_refused_until_all_members_support_them(tmp_path: Path) -> None:
-    """Even an upgraded primary refuses them, because older nodes must be able to apply its log."""
-    older = older_program(tmp_path / "older", "0.4.0")
-    with Cluster(*SHORT_TIMERS, server_script=older) as cluster:
-        restart(cluster, "node3", SERVER_SCRIPT)
-        cluster.ask(cluster.primary(), "FAILOVER TO node3")
-        with cluster.resp(cluster.primary(among=["node3"])) as client:
-            assert client.ask("MULTI") == OK
-            refusals = [client.ask(*line.split()) for line in COLLECTIONS]
-            assert isinstance(client.ask("EXEC"), BadRequestError)
-            for line in COLLECTIONS:
-                client.send(*line.split())
-            refusals += islice(client.replies(), len(COLLECTIONS))
-            refusals.append(client.ask("EVAL", SCRIPT, "0"))
-            assert [r for r in refusals if "not all members know" not in str(r)] == []
-            assert client.ask("SET", "plain", "write") == OK
-        cluster.await_in_sync()
-
-        for node_id in ("node1", "node2"):
-            restart(cluster, node_id, SERVER_SCRIPT)
-        cluster.eventually(
-            lambda: {level(cluster, n) for n in cluster.node_ids} == {PROGRAM.level},
-            "the members agree on this program's level",
-        )
-        with cluster.resp(cluster.primary()) as client:
-            assert client.ask("EVAL", SCRIPT, "0") == 1
-            for line in COLLECTIONS:
-                assert not isinstance(client.ask(*line.split()), KVError), line
-            assert client.ask("DBSIZE") == len(COLLECTIONS) + 2
-        cluster.await_in_sync()
+def check_filled(cluster: Cluster, node_id: str) -> None:
+    with cluster.resp(node_id) as client:
+        assert client.ask("GET", "long") == LONG.encode()
+        keys = [f"key {number}" for number in range(100)]
+        assert client.ask("MGET", *keys) == [b"%d" % number for number in range(100)]
+        assert client.ask("TTL", "lasting") in range(8000, 9001)
+        cluster.eventually(lambda: client.ask("GET", "brief") is None, "the key expires")
 
 
-# These commands need feature level 8. The last is a read, which enters the log inside MULTI.
-LEVEL_8 = (
-    *("SET k new IFNE other", "DELEX k IFNE new", "DELIFEQ k other", "XACKDEL x g IDS 1 1-1"),
-    *("XDELEX x IDS 1 1-1", "XREADGROUP GROUP g ann CLAIM 0 STREAMS x >", "DIGEST k"),
-)
-DRAWS = "for i = 1, 20 do redis.call('SADD', KEYS[1], redis.call('SPOP', KEYS[1])) end"
-
-
-@pytest.mark.exhaustive
-def test_commands_unknown_to_version_0_6_are_refused_until_all_members_are_upgraded(
-    tmp_path: Path,
+@pytest.mark.parametrize("missing", [0, 1])
+@pytest.mark.parametrize("version", sampled(TOO_OLD, in_ci=(TOO_OLD[0], TOO_OLD[-1])))
+def test_killed_cluster_of_an_old_level_starts_with_all_its_data(
+    tmp_path: Path, version: str, missing: int
 ) -> None:
-    """The cluster has a witness, whose data directory has its own format. It is upgraded last."""
-    older = older_program(tmp_path / "older", "0.6.0")
-    with Cluster(*SHORT_TIMERS, server_script=older, witness=True) as cluster:
+    """It also does so without its last primary, which returns later and catches up."""
+    older = older_program(tmp_path / "older", version)
+    with Cluster(*timers_of(version), server_script=older) as cluster:
+        late = [fill(cluster)][:missing]
+        cluster.kill(*cluster.node_ids)
 
-        def draw() -> None:
-            for node_id in ("node1", "node2"):
-                with cluster.resp(node_id) as client:
-                    assert client.ask("SADD", "s", *map(str, range(50))) is not None
-                    assert client.ask("EVAL", DRAWS, "1", "s") is None
-                    client.ask("SPOP", "s", "9")
-                    assert client.ask("SCARD", "s") == 41
-            cluster.await_in_sync()
+        cluster.run_program(SERVER_SCRIPT)
+        cluster.start(*(first := cluster.others(*late)))
 
-        with cluster.resp("node1") as client:
-            assert client.ask("XGROUP", "CREATE", "x", "g", "0", "MKSTREAM") == OK
-            client.ask("XADD", "x", "1-1", "a", "1")
-        restart(cluster, "node2", SERVER_SCRIPT)
-        for leader in ("node1", "node2"):
-            if cluster.primary() != leader:
-                cluster.ask(cluster.primary(), f"FAILOVER TO {leader}")
-            cluster.primary([leader])
-            draw()
-            with cluster.resp("node2") as client:
-                refusals = [client.ask(*line.split()) for line in LEVEL_8]
-                client.ask("MULTI")
-                refusals += [client.ask(*line.split()) for line in LEVEL_8]
-                assert isinstance(client.ask("EXEC"), BadRequestError)
-                # Only a script's writes are logged, so the read (DIGEST) is allowed in a script.
-                for line in LEVEL_8[:-1] if leader == "node2" else ():
-                    script = "redis.call('SET', 'a', 1) return redis.call(unpack(ARGV))"
-                    refusals.append(client.ask("EVAL", script, "0", *line.split()))
-            assert [r for r in refusals if "not all members know" not in str(r)] == []
+        def write() -> bool:
+            """Write as early as possible, with a command that the oldest release lacks."""
+            with suppress(OSError), cluster.resp(first[0]) as client:
+                reply = client.ask("HSET", "hash", "field", "value")
+                assert not isinstance(reply, BadRequestError)
+                return not isinstance(reply, KVError)
+            return False
 
-        for node_id in ("node1", "node3"):
-            restart(cluster, node_id, SERVER_SCRIPT)
-        cluster.eventually(
-            lambda: {level(cluster, n) for n in ("node1", "node2")} == {PROGRAM.level},
-            "the members agree on this program's level",
-        )
-        draw()
-        with cluster.resp("node1") as client:
-            assert [
-                line for line in LEVEL_8 if isinstance(client.ask(*line.split()), KVError)
-            ] == []
+        cluster.eventually(write, "a write succeeds")
+        await_level(cluster, first, OLDEST_PEER.level if late else PROGRAM.level)
+        for node_id in first:
+            check_filled(cluster, node_id)
+        cluster.start(*late)
+        await_level(cluster, cluster.node_ids, PROGRAM.level)
         cluster.await_in_sync()
+        for node_id in late:
+            check_filled(cluster, node_id)
 
 
-@pytest.mark.exhaustive
-def test_more_than_16_databases_are_usable_only_once_all_members_are_upgraded(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("version", sampled(TOO_OLD, in_ci=TOO_OLD[-1:]))
+def test_rolling_upgrade_from_an_old_level_is_refused_and_can_be_taken_back(
+    tmp_path: Path, version: str
 ) -> None:
-    """A 0.5.0 node would halt on a log entry that names a database above 15."""
-    older = older_program(tmp_path / "older", "0.5.0")
-    monkeypatch.setenv("KV_DATABASES", "20")  # Older versions ignore this variable.
-    too_early = ("SELECT 16", "MOVE k 16", "COPY k l DB 19", "SWAPDB 0 17")
-    with Cluster(*SHORT_TIMERS, server_script=older) as cluster:
-        restart(cluster, "node3", SERVER_SCRIPT)
-        cluster.ask(cluster.primary(), "FAILOVER TO node3")
-        with cluster.resp(cluster.primary(among=["node3"])) as client:
-            assert client.ask("SET", "k", "v") == OK
-            for line in too_early:
-                assert isinstance(client.ask(*line.split()), BadRequestError), line
-            script = "return redis.call('MOVE', 'k', 16)"
-            assert isinstance(client.ask("EVAL", script, "0"), BadRequestError)
-            client.ask("MULTI")
-            for line in too_early:
-                assert client.ask(*line.split()) == "QUEUED"
-            replies = client.ask("EXEC")
-            assert isinstance(replies, list)
-            assert all(isinstance(reply, BadRequestError) for reply in replies)
+    older = older_program(tmp_path / "older", version)
+    with Cluster(*timers_of(version), server_script=older) as cluster:
+        primary = fill(cluster)
+        early, other = cluster.others(primary)
         cluster.await_in_sync()
+        cluster.run_program(SERVER_SCRIPT)
+        cluster.kill(early)
+        cluster.start(early)
 
-        for node_id in ("node1", "node2"):
-            restart(cluster, node_id, SERVER_SCRIPT)
-        cluster.eventually(
-            lambda: all((cluster.status(n) or {}).get("databases") == 20 for n in cluster.node_ids),
-            "the members agree on the number of databases",
-        )
-        with cluster.resp(cluster.primary()) as client:
-            assert client.ask("MOVE", "k", "19") == 1
-            assert client.ask("SELECT", "19") == OK
-            assert client.ask("GET", "k") == b"v"
-        cluster.await_in_sync()
+        cluster.eventually(lambda: STEP in str(cluster.status(early)), "the status has the step")
+        for node_id in (early, primary):
+            log = cluster.node(node_id).log
+            cluster.eventually(lambda log=log: STEP in log.read_text(), "the log has the step")
+        assert STEP in str(cluster.manager.status())
+        with cluster.resp(early) as client:
+            assert isinstance(client.ask("SET", "key 1", "refused"), NoPrimaryError)
+
+        restart(cluster, early, older)
+        cluster.kill(other)
+        check_filled(cluster, cluster.primary())
+        assert level(cluster, early) == RELEASED[version].level
 
 
-@pytest.mark.exhaustive
-def test_xpending_idle_times_stay_correct_through_a_rolling_upgrade(
-    tmp_path: Path,
+@pytest.mark.parametrize("is_cluster_old", [True, False])
+@pytest.mark.parametrize("version", sampled(TOO_OLD[1:], in_ci=TOO_OLD[-1:]))
+def test_join_across_more_than_one_level_is_refused(
+    tmp_path: Path, version: str, is_cluster_old: bool
 ) -> None:
-    older, began_s = older_program(tmp_path / "older", "0.5.0"), time.monotonic()
-    with Cluster(*SHORT_TIMERS, server_script=older) as cluster:
+    older = older_program(tmp_path / "older", version)
+    members, newcomer = (older, SERVER_SCRIPT) if is_cluster_old else (SERVER_SCRIPT, older)
+    with Cluster(*timers_of(version), server_script=members) as cluster:
+        primary = cluster.primary()
+        lost, _ = cluster.others(primary)
 
-        def deliver() -> None:
-            with cluster.resp(cluster.primary()) as client:
-                client.ask("XADD", "s", "*", "a", "1")
-                assert client.ask("XREADGROUP", "GROUP", "g", "ann", "STREAMS", "s", ">")
+        def list_members() -> set[str]:
+            return {each["member_id"] for each in cluster.ask(primary, "CLUSTER")["members"]}
 
-        with cluster.resp(cluster.primary()) as client:
-            assert client.ask("XGROUP", "CREATE", "s", "g", "0", "MKSTREAM") == OK
-        for node_id in cluster.node_ids:
-            deliver()
-            restart(cluster, node_id, SERVER_SCRIPT)
-        cluster.eventually(
-            lambda: {level(cluster, n) for n in cluster.node_ids} == {PROGRAM.level},
-            "the members agree on this program's level",
-        )
-        deliver()
-        cluster.await_in_sync()
+        before = list_members()
+        cluster.kill(lost)
+        shutil.rmtree(cluster.node(lost).directory)
+        cluster.run_program(newcomer)
+        cluster.start(lost)
 
-        with cluster.resp(cluster.primary()) as client:
-            pending = client.ask("XPENDING", "s", "g", "-", "+", "9")
-        assert isinstance(pending, list)
-        idle_ms = [each[2] for each in pending]
-        assert len(idle_ms) == 4
-        assert idle_ms == sorted(idle_ms, reverse=True)
-        assert 0 < idle_ms[0] <= (time.monotonic() - began_s) * 1000
-
-
-@pytest.mark.exhaustive
-def test_change_feed_misses_no_write_during_a_rolling_upgrade(
-    tmp_path: Path,
-) -> None:
-    """The client must skip the old nodes, which don't support FOLLOW."""
-    older = older_program(tmp_path / "older", "0.4.0")
-    with Cluster(*SHORT_TIMERS, server_script=older) as cluster:
-        restart(cluster, "node3", SERVER_SCRIPT)
-        cluster.ask(cluster.primary(), "FAILOVER TO node3")
-        cluster.primary(among=["node3"])
-        with cluster.client() as client, client.watch("n") as changes:
-            for node_id in ("node1", "node2", "node3"):
-                client.incr("n")
-                restart(cluster, node_id, SERVER_SCRIPT)
-            client.incr("n")
-
-            assert [next(changes).value for _ in range(4)] == [1, 2, 3, 4]
+        cluster.eventually(lambda: STEP in cluster.node(lost).log.read_text(), "it logs the step")
+        assert list_members() == before

@@ -17,6 +17,7 @@ import pytest
 
 import raft.node
 import raft.transport.admin_requests
+from raft.apply.cluster_clock import ClusterClock
 from raft.core.config import NodeConfig
 from raft.core.entries import DATA_BYTES_MAX, Entry
 from raft.core.errors import (
@@ -28,7 +29,7 @@ from raft.core.errors import (
     TooLargeError,
 )
 from raft.core.membership import Member
-from raft.core.messages import FIRST_VERSION, AppendReply, HashReport, SnapshotChunk
+from raft.core.messages import AppendReply, HashReport, SnapshotChunk
 from raft.driver.timer import Ticker
 from raft.requests.pending import PendingRequest
 from raft.transport.frames import FrameError
@@ -74,10 +75,11 @@ def test_command_too_large_for_a_message_is_refused(shared_trio: Trio) -> None:
 
 
 def test_follower_gives_no_timestamps_until_its_clock_is_synchronized(
-    make_trio: Callable[..., Trio],
+    make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first version sends no clock reports, so a restarted follower can only guess the time."""
-    trio = make_trio(replace(ENDLESS, program=FIRST_VERSION))
+    """Without clock reports, a restarted follower can only guess the time."""
+    monkeypatch.setattr(ClusterClock, "on_report", lambda clock, report: None)
+    trio = make_trio(ENDLESS)
     follower = trio.others(trio.leader())[0]
     follower.stop()
     follower.start()

@@ -15,7 +15,7 @@ from typing import Final
 
 import pytest
 
-from kvstore.version import PROGRAM
+from kvstore.version import OLDEST_PEER, PROGRAM
 from tests.compatibility.releases.examples import git, on_page, todays_examples
 from tests.compatibility.releases.terminal import HOSTS, Terminal
 from tests.raft.support.released import LAST_RELEASE, RELEASED
@@ -79,10 +79,7 @@ def modules_on(terminal: Terminal, host: str) -> set[str]:
     [
         (LAST_RELEASE, "today", False),
         pytest.param(LAST_RELEASE, "0.11.0", True, marks=pytest.mark.exhaustive),
-        *(
-            pytest.param(each, "today", True, marks=pytest.mark.exhaustive)
-            for each in ("0.10.0", "0.9.0", "0.8.0", "0.7.0", "0.6.0")
-        ),
+        pytest.param(OLDEST_PEER.version, "today", True, marks=pytest.mark.exhaustive),
     ],
 )
 def test_upgrade_is_rolled_back_with_the_commands_of_the_manual(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -19,9 +20,11 @@ from kvstore.protocol.replies import Reply
 from kvstore.server_commands.admin_commands import change_members
 from kvstore.state.entry_payload import encode_argvs
 from kvstore.state.store import Result
-from kvstore.version import PROGRAM
+from kvstore.version import OLDEST_PEER, PROGRAM
 from raft.core.errors import (
+    AskAgainError,
     BusyError,
+    NoLeaderError,
     NotLeaderError,
     OutcomeUnknownError,
 )
@@ -29,6 +32,7 @@ from raft.core.limits import STEP_S_MAX
 from raft.core.membership import Member, new_id
 from raft.core.messages import FIRST_VERSION
 from raft.driver.peers import Peers
+from raft.requests.pending import PendingRequest
 from tests.raft.support.trio import ENDLESS, QUICK, making
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
 from tests.support.in_process.store_trio import StoreTrio, command
@@ -86,6 +90,33 @@ def test_node_downgraded_below_the_clusters_feature_level_does_not_campaign(
     assert not may_lead
     trio.start()
     assert trio.leader().status.trouble == ""
+
+
+def test_requests_wait_at_every_node_until_the_level_is_raised(
+    make_trio: Callable[..., StoreTrio], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trio = make_trio()
+    leader = trio.leader()
+    trio.await_applied(last_index := leader.set("k", "old"))
+    writes: list[PendingRequest] = []
+    for server in trio.servers:
+        config = replace(server.driver.config, level_min=OLDEST_PEER.level)
+        monkeypatch.setattr(server.driver, "config", config)
+        monkeypatch.setattr(server.driver.tracker, "_config", config)
+        server.node.propose_later(
+            [command("SET", "k", "new")], writes.append, forward_to_leader=True
+        )
+        assert "stop all nodes" in server.status.trouble
+    with pytest.raises(NoLeaderError):
+        leader.node.read_barrier()
+    assert leader.status.last_index == last_index
+
+    leader.cron_commands = [command("LEVEL", str(OLDEST_PEER.level), OLDEST_PEER.version)]
+
+    eventually(lambda: len(writes) == 3, "the writes end")
+    assert all(isinstance(each.error, AskAgainError) for each in writes)
+    trio.await_applied(leader.set("k", "new"))
+    assert [server.status.trouble for server in trio.servers] == [""] * 3
 
 
 def test_slowly_applied_entry_does_not_block_reads(

@@ -13,11 +13,8 @@ import pytest
 from raft import status
 from raft.core import leadership
 from raft.core.errors import NotLeaderError
-from raft.core.messages import Message, PeerVersion, Ping
-from raft.core.version import PINGS_PROTOCOL
 from raft.requests.pending import PendingRequest
 from raft.requests.tracker import FORWARDING_LAG_TICKS_MAX
-from raft.transport.links import PeerLink
 from tests.raft.driver.test_disk_faults import hang
 from tests.raft.support.keys import command
 from tests.raft.support.trio import ENDLESS, Trio
@@ -147,22 +144,3 @@ def test_status_shows_that_a_connected_follower_is_lagging(
 
     leader.set("k", "after")
     eventually(lambda: behind.status.has_caught_up, "it has caught up again")
-
-
-@pytest.mark.parametrize("protocol", [PINGS_PROTOCOL - 1, PINGS_PROTOCOL])
-def test_ping_is_not_sent_to_a_peer_too_old_to_understand_it(
-    make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch, protocol: int
-) -> None:
-    """An older peer would close the connection on receiving a ping."""
-    trio = make_trio(replace(ENDLESS, program=PeerVersion(1, "any", protocol)))
-    leader = trio.leader()
-    trio.await_applied(leader.set("k", "v"))
-    ping = Ping(leader.member.member_id, trio.others(leader)[0].member.member_id, 1, 0)
-    queued: list[Message] = []
-    monkeypatch.setattr(PeerLink, "send", lambda link: queued.extend(link._queue))
-    link = leader.driver.links[ping.to]
-
-    link.put(ping)
-    link.send()
-
-    assert (ping in queued) is (protocol == PINGS_PROTOCOL)

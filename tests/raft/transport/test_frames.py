@@ -322,7 +322,7 @@ def test_encoded_message_matches_the_bytes_of_wire_format_version_3() -> None:
 
 def test_handshake_without_a_version_field_decodes_as_the_first_version() -> None:
     """The first version's Hello ends with the node name. A digit there is not a version."""
-    hello = encode_handshake(Hello(CLUSTER, A, B, C, False, "node 2", "h", 1))
+    hello = encode_handshake(Hello(CLUSTER, A, B, C, False, "node 2", "h", 1, FIRST_VERSION))
     start, end = hello.index(b"node 2"), hello.index(b"\0" + b"1 0.1.0", 40)
     body = hello[4:start] + b"node 2"
     frame = (len(body) + 4).to_bytes(4, "big") + body

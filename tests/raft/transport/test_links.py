@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from raft.core.entries import Entry, EntryKind
 from raft.core.membership import Identity, Member
 from raft.core.messages import (
-    FIRST_VERSION,
+    DEFAULT_VERSION,
     AppendEntries,
     AppendReply,
     AppMessage,
@@ -141,7 +141,7 @@ class Peers:
         boot_id: str = B,
         handshake_timeout_s: float = DEADLINE_S,
         auth: PeerAuth | None = None,
-        program: PeerVersion = FIRST_VERSION,
+        program: PeerVersion = DEFAULT_VERSION,
     ) -> PeerListener:
         listener = PeerListener(
             "127.0.0.1",
@@ -326,7 +326,7 @@ def test_raft_messages_are_sent_ahead_of_queued_application_messages(
 ) -> None:
     """A flood of application messages must neither delay heartbeats nor fill the memory."""
     monkeypatch.setattr(links, "APP_MESSAGES_BYTES_MAX", 25)
-    link = peers.link(peers.listener(heard, program=PeerVersion(4, "")).address[1], heard)
+    link = peers.link(peers.listener(heard).address[1], heard)
     heard.wait_for_event("up", B)
     a, b, c, *others = (AppMessage(A, B, 1, b"%010d" % n) for n in range(9))
     with link._sending:  # block sending, as a slow peer would
@@ -339,20 +339,6 @@ def test_raft_messages_are_sent_ahead_of_queued_application_messages(
     assert link.gaps_count == 1 + len(others), (
         "the peer has missed those before the link, and these"
     )
-
-
-def test_peer_of_an_older_version_is_not_sent_messages_that_it_cannot_read(
-    peers: Peers, heard: Recorder
-) -> None:
-    """The first version closes the connection when it gets a frame of an unknown type."""
-    link = peers.link(peers.listener(heard).address[1], heard)
-    heard.wait_for_event("up", B)
-
-    link.post_app_message(AppMessage(A, B, 1, b"news"))
-    link.post(vote(1))
-    link.post(vote(2))
-
-    heard.wait_for_messages(vote(1), vote(2))
 
 
 def test_peer_link_drops_messages_posted_while_it_is_down(peers: Peers, heard: Recorder) -> None:

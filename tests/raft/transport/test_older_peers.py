@@ -5,28 +5,20 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import Final, get_args
 
 import pytest
 
 from raft.core.messages import (
-    FIRST_VERSION,
     MESSAGES_BY_PROTOCOL,
     AppendEntries,
     Message,
     PeerVersion,
     Ping,
-    Proposal,
 )
-from raft.requests.forwarding import ForwardingState
 from raft.transport.frames import encode_message
-from raft.transport.links import PeerLink
 from tests.raft.support.released import RELEASED, older_tree, sampled
-from tests.raft.support.trio import ENDLESS, Trio
-from tests.raft.support.waits import eventually
 from tests.raft.transport.test_frames import CLUSTER, MESSAGES, A, B
 
 # The frame types that each protocol version introduced. Released rows must not change, so a new
@@ -131,28 +123,3 @@ def test_each_old_release_can_decode_the_messages_that_would_be_sent_to_it(
     program = PeerVersion(1, version, protocol=RELEASED[version].protocol)
     lines = with_current_names(read.stdout).splitlines()
     assert lines == [as_released(m, version) if program.supports(m) else "" for m in messages]
-
-
-@pytest.mark.slow
-def test_follower_does_not_ask_a_leader_of_an_older_version_which_writes_arrived(
-    make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A follower normally sends that query to its leader after every reconnect."""
-    sent: list[Message] = []
-    put = PeerLink.put
-
-    def recording(link: PeerLink, message: Message) -> None:
-        put(link, message)
-        sent.extend(queued for queued in link._queue if queued is message)
-
-    monkeypatch.setattr(PeerLink, "put", recording)
-    trio = make_trio(replace(ENDLESS, program=FIRST_VERSION))
-    follower = trio.others(trio.leader())[0]
-    forwarding = follower.driver.tracker.forwarder
-    with follower.driver.core_lock:
-        forwarding.resync()
-
-    eventually(lambda: forwarding._state is ForwardingState.RESYNCING, "it wants to ask")
-
-    trio.await_applied(trio.leader().set("k", "v"))
-    assert [message for message in sent if isinstance(message, Proposal)] == []

@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from raft.core.membership import Identity
-from raft.core.messages import DEFAULT_VERSION, FIRST_VERSION, PeerVersion
+from raft.core.messages import DEFAULT_VERSION, PeerVersion
+from raft.core.version import PEER_PROTOCOL_MIN
 from raft.membership_changes import UNKNOWN_ID
 from raft.transport.admin_requests import send_admin_request
 from raft.transport.frames import FrameType, Hello, encode_admin_frame, encode_handshake
@@ -108,15 +109,24 @@ def test_peer_listener_rejects_an_unauthenticated_caller(peers: Peers) -> None:
     assert "does not prove" in str(listener._rejection_reason(hello, NODE_B))
 
 
-@pytest.mark.parametrize(("protocol", "advice"), [(1, "start version"), (7, "secret")])
-def test_peer_too_old_to_authenticate_is_told_to_upgrade(
-    peers: Peers, protocol: int, advice: str
+@pytest.mark.parametrize(
+    "old", [PeerVersion(4, "old"), PeerVersion(5, "old", PEER_PROTOCOL_MIN - 1)]
+)
+@pytest.mark.parametrize("is_listener_old", [False, True])
+def test_both_sides_of_a_handshake_refuse_an_outdated_peer(
+    peers: Peers, old: PeerVersion, is_listener_old: bool
 ) -> None:
-    listener = peers.listener(Recorder(NODE_B), auth=peer_auth(ONE))
-    listener._own_version = DEFAULT_VERSION
-    version = PeerVersion(protocol, "older", protocol)
-    hello = Hello(CLUSTER, A, NODE_B.member_id, A, False, "a", peer_version=version)
-    assert advice in str(listener._rejection_reason(hello, NODE_B))
+    here, there = Recorder(NODE_A), Recorder(NODE_B)
+    sides = [(old, PeerAuth()), (PeerVersion(6, "new"), PeerAuth(level_min=5))]
+    (program, auth), (own_version, own_auth) = sides if is_listener_old else sides[::-1]
+
+    port = peers.listener(there, program=program, auth=auth).address[1]
+    link = peers.link(port, here, own_version=own_version, auth=own_auth)
+
+    error = eventually(lambda: link.last_error, "the link fails")
+    assert "runs version old" in error
+    assert "stop all nodes, and start them with version new" in error
+    assert not link.is_up
 
 
 @pytest.mark.parametrize("secrets", [(), (TWO,)])
@@ -158,7 +168,7 @@ def test_admin_request_is_answered_only_with_the_right_secret(peers: Peers) -> N
     def question(secret: bytes) -> bytes:
         there = listener.address
         return send_admin_request(
-            me, A, FIRST_VERSION, there, "who?", peer_auth(secret), timeout_s=5.0
+            me, A, DEFAULT_VERSION, there, "who?", peer_auth(secret), timeout_s=5.0
         )
 
     assert question(ONE) == b"who?" * 50_000

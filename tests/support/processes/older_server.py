@@ -7,7 +7,12 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.manager.manager import SERVER_SCRIPT
-from tests.raft.support.released import older_tree
+from kvstore.version import OLDEST_PEER
+from tests.raft.support.released import RELEASED, older_tree
+
+# The releases beside which a node serves, and those whose nodes must all be stopped for an upgrade.
+PEERS: Final = [version for version, each in RELEASED.items() if each.level >= OLDEST_PEER.level]
+TOO_OLD: Final = [version for version in RELEASED if version not in PEERS]
 
 # 0.4.0 and 0.5.0 need os.memfd_create to run Lua scripts. Some builds of Python, such as
 # conda-forge's, lack it, so this patch substitutes a temporary file.
