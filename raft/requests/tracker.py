@@ -384,7 +384,9 @@ class RequestTracker:
         # known not to have run, whereas a forwarded one has an unknown outcome.
         is_behind = core.leaders_commit_index - self._applier.applied_index > APPLY_LAG_MAX
         is_lagging = core.lagging_ticks > FORWARDING_LAG_TICKS_MAX
-        return core.is_term_durable and not (is_behind or is_lagging or self.awaits_level)
+        if self.awaits_level:
+            return False
+        return core.is_term_durable and not (is_behind or is_lagging)
 
     def writable_leader(self) -> WritableLeader | None:
         """Return the leader that a write would go to now, or None if the write would have to wait.

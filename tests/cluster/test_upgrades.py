@@ -343,7 +343,7 @@ def check_filled(cluster: Cluster, node_id: str) -> None:
         cluster.eventually(lambda: client.ask("GET", "brief") is None, "the key expires")
 
 
-@pytest.mark.parametrize("missing", [0, 1])
+@pytest.mark.parametrize("missing", [pytest.param(0, marks=pytest.mark.exhaustive), 1])
 @pytest.mark.parametrize("version", sampled(TOO_OLD, in_ci=(TOO_OLD[0], TOO_OLD[-1])))
 def test_killed_cluster_of_an_old_level_starts_with_all_its_data(
     tmp_path: Path, version: str, missing: int

@@ -61,6 +61,7 @@ class World:
         self.store = KeyValueStore()
         self.members = [Member(self, name) for name in NAMES]
         self.lead(self.members[0])
+        self.run(0)  # The level rises in two steps.
 
     def lead(self, leader: Member) -> None:
         self.leader = leader

@@ -44,11 +44,9 @@ RELEASED: Final = {
     "0.14.0": Release("879f700c", 11),
 }
 LAST_RELEASE: Final = [*RELEASED][-1]
-# The newest release whose feature level is lower than that of the last release. An upgrade from it
-# always raises the level.
-LAST_OF_A_LOWER_LEVEL: Final = [
-    version for version, each in RELEASED.items() if each.level < RELEASED[LAST_RELEASE].level
-][-1]
+FIRST_OF_THE_LAST_LEVEL: Final = next(
+    version for version, each in RELEASED.items() if each.level == RELEASED[LAST_RELEASE].level
+)
 # Compiled releases are cached, because compiling one takes five times as long as starting it.
 _CACHE: Final = ROOT / ".pytest_cache" / "releases"
 

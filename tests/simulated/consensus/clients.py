@@ -352,7 +352,7 @@ class Clients:
     def _fork(self, session: Session) -> None:
         """Give an idle client a forked copy of the session."""
         idle = [client for client in self._clients if client.in_session and client.wanted is None]
-        if idle and not self.cluster.has_level_1:
+        if idle:
             child = self.cluster.rng.choice(idle)
             if child.session is not session:
                 child.session = session.fork()

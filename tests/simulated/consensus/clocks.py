@@ -10,7 +10,7 @@ from __future__ import annotations
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from raft.apply.cluster_clock import STEP_MS, ClusterClock
+from raft.apply.cluster_clock import STEP_MS
 from raft.core.consensus import RaftCore
 from raft.core.messages import ClockReport
 from tests.simulated.consensus.world import TICK_MS, World
@@ -43,13 +43,6 @@ class SimClock:
     def wall_ms(self) -> int:
         true_ms = STARTED_MS + int(self._world.now * TICK_MS)
         return true_ms + self._skew_ms + self.wrong_ms
-
-
-class WallClock(ClusterClock):
-    """The cluster clock of the product's first version, which takes timestamps from the wall clock."""
-
-    def now_ms(self) -> int:
-        return self._wall()
 
 
 class Clocks:
@@ -151,17 +144,15 @@ class Clocks:
         self.on_report(to, report, sent_at)
 
     def on_report(self, server: SimServer, report: ClockReport, sent_at: float) -> None:
-        sender = server.met[report.sender]
-        if min(server.program.level, sender.program.level) > 1:
-            under_way_ms = (self._cluster.now - sent_at) * TICK_MS
-            self._report_ms_max = max(self._report_ms_max, under_way_ms)
-            server.cluster_clock.on_report(report)
+        under_way_ms = (self._cluster.now - sent_at) * TICK_MS
+        self._report_ms_max = max(self._report_ms_max, under_way_ms)
+        server.cluster_clock.on_report(report)
 
     # ---- Compared with the true time ----
 
     def check_leader_time(self, server: SimServer) -> None:
         cluster, core = self._cluster, server.core
-        if not core.is_serving_leader or core.term < self._term or cluster.has_level_1:
+        if not core.is_serving_leader or core.term < self._term:
             return
         if not server.cluster_clock.is_synchronized:
             return  # A new leader must first apply the timestamps of earlier leaders.

@@ -36,7 +36,7 @@ from itertools import chain, islice
 from kvstore.data.engine.dirty_rows import RowSlice
 from kvstore.state.entry_payload import decode_payload, with_timestamp
 from kvstore.state.store import Flush, Result
-from kvstore.version import PROGRAM, USERS_LEVEL, WITNESS_LEVEL
+from kvstore.version import OLDEST_PEER, PROGRAM
 from raft.apply.cluster_clock import ClusterClock
 from raft.apply.hash_check import HashCheck
 from raft.core.consensus import RaftCore
@@ -63,10 +63,10 @@ from raft.requests.read_index import Lease
 from tests.raft.support.raft_servers import Readers, SimDisk, SimState, membership
 from tests.simulated.consensus.batch_clients import BatchClients
 from tests.simulated.consensus.clients import Clients
-from tests.simulated.consensus.clocks import Clocks, SimClock, WallClock
+from tests.simulated.consensus.clocks import Clocks, SimClock
 from tests.simulated.consensus.faults import Faults
 from tests.simulated.consensus.hash_check import HashChecks
-from tests.simulated.consensus.health import DETECTOR_TICK_MS, Health, has_pings
+from tests.simulated.consensus.health import DETECTOR_TICK_MS, Health
 from tests.simulated.consensus.invariants import Invariants, ObservedServer
 from tests.simulated.consensus.ledger import Ledger
 from tests.simulated.consensus.members import Members
@@ -85,12 +85,11 @@ from tests.support.stored_rows import StoredRows, rows_of
 logging.getLogger("raft").addHandler(logging.NullHandler())
 
 # The feature levels of the first and the last version that a run installs. A cluster keeps one
-# version, is upgraded to the next version, or is upgraded from an older one.
+# version, is upgraded to the next version, or is upgraded from the level before.
 LEVELS = (
     (PROGRAM.level, PROGRAM.level),
     (PROGRAM.level, NEXT.level),
-    (USERS_LEVEL, PROGRAM.level),
-    (1, PROGRAM.level),
+    *[(OLDEST_PEER.level, PROGRAM.level)] * 2,
 )
 APPLY_TICKS = 0.05  # The pause between two batches of applied entries.
 LONG_ENTRY_TICKS = 6
@@ -163,7 +162,7 @@ class SimServer(ObservedServer):
         self.program = program_of(machine.level)
         super().__init__(name, core, disk, self.program.store)
         clock = machine.clock
-        self.cluster_clock = (ClusterClock if machine.level > 1 else WallClock)(
+        self.cluster_clock = ClusterClock(
             name,
             self.store.last_stamp_ms,
             self.store.cluster_level.clock_offset_ms,
@@ -252,7 +251,7 @@ class SimCluster(World):
         self.witness_entries = 0
         if self.has_witness:
             self.names = "abc" if self.chance(0.8) else "abcde"
-            self.levels = self.rng.choice([each for each in LEVELS if each[0] >= WITNESS_LEVEL])
+            self.levels = self.rng.choice(LEVELS[:2])
             self.witness_entries = self.rng.choice((5, 30, 1000))
         self.machines = {name: Machine(self, self.levels[0], self.levels[0]) for name in self.names}
         first = self.first_payloads(self.machines["a"], is_restored=False)
@@ -287,18 +286,11 @@ class SimCluster(World):
         self.health = Health(self)
         self.replication = Replication(self)
 
-    @property
-    def has_level_1(self) -> bool:
-        """Whether the cluster began on the product's first version, which has no cluster time."""
-        return self.levels[0] == 1
-
     def add_machine(self, name: MemberId) -> None:
         self.machines[name] = Machine(self, self.levels[1], self.levels[1])
 
     def first_payloads(self, founder: Machine, *, is_restored: bool) -> list[bytes]:
         """Return the commands with which a founding server begins the log."""
-        if founder.level == 1:
-            return []
         now_ns = founder.clock.wall_ms() * 1_000_000
         payloads: list[bytes] = program_of(founder.level).cron.bootstrap_payloads(
             now_ns, is_restored=is_restored
@@ -415,10 +407,7 @@ class SimCluster(World):
         self.health.monitor(server, disk_hangs=hangs)
         if hangs and core.role is Role.LEADER:
             self.counts["way given for a disk"] += not core.leadership.steps_down_after_transfer
-            if has_pings(server):
-                core.resign()
-            else:
-                core.step_down_temporarily()
+            core.resign()
 
     def after_step(self, server: SimServer) -> None:
         """Act on the changes in a server's Raft core after a call, as the real driver does."""
@@ -876,9 +865,6 @@ class SimCluster(World):
         if greeting is not None and sender.up:
             server.met[sender.name] = sender
             self.clocks.on_report(server, greeting, sent_at)
-        if not server.program.program.supports(message):
-            self.counts["not sent to an older program"] += 1
-            return
         if self.tracing:
             self.add_trace(describe(message))
         if isinstance(message, HashReport):

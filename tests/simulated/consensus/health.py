@@ -14,7 +14,6 @@ from unittest.mock import patch
 from raft.core import failure_detector, leadership, replication_policy, transfer_policy
 from raft.core.failure_detector import LocalHealth
 from raft.core.messages import Ping
-from raft.core.version import PINGS_PROTOCOL
 from tests.simulated.consensus.request_tracker import NODE_TICKS
 
 if TYPE_CHECKING:
@@ -61,19 +60,12 @@ def short_times() -> Iterator[None]:
         yield
 
 
-def has_pings(server: SimServer) -> bool:
-    """Return whether the server's version has a failure detector and pipelines its appends."""
-    return server.program.program.protocol >= PINGS_PROTOCOL
-
-
 class Health:
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
 
     def monitor(self, server: SimServer, *, disk_hangs: bool) -> None:
         """Give the failure detector a tick, as ``raft/driver/health_probe.py`` does."""
-        if not has_pings(server):
-            return
         cluster, leader_id = self._cluster, server.core.leader_id
         local = LocalHealth(
             has_requests=server.callers.node.take_has_requests(),
@@ -81,7 +73,6 @@ class Health:
             is_busy=server.is_busy,
             has_bad_disk=disk_hangs,
             down_links=cluster.disks.keys() - cluster.servers.keys(),
-            old_peers=[name for name, peer in server.met.items() if not has_pings(peer)],
         )
         server.core.monitor(1, self._now_ms, local)
         server.has_evidence |= server.core.leader_id != leader_id
@@ -104,9 +95,6 @@ class Health:
         cluster.steps -= 1
         server = cluster.servers.get(ping.to)
         if server is None or cluster.sleeps(server, self._deliver, ping):
-            return
-        if not has_pings(server):
-            cluster.counts["pings not sent to an older program"] += 1
             return
         cluster.counts["pings"] += 1
         leader_id = server.core.leader_id

@@ -14,7 +14,6 @@ from collections import Counter
 from collections.abc import Callable
 from typing import cast
 
-from kvstore.version import BATCH_SESSIONS_LEVEL
 from raft.core.entries import EntryKind, HardState
 from raft.core.membership import MemberId, Membership
 from raft.core.ready import Role
@@ -389,7 +388,7 @@ class History(SimCluster):
 
     def _step_all_clocks(self) -> None:
         """Check that the cluster adjusts its offset to Unix time after all wall clocks jump."""
-        if self.has_level_1 or self.cron_ticks > self.config.election_ticks_max:
+        if self.cron_ticks > self.config.election_ticks_max:
             return
         (leader,) = self.leaders()
         offset_ms = leader.store.cluster_level.clock_offset_ms
@@ -402,8 +401,7 @@ class History(SimCluster):
 
     def _resume_batches(self) -> None:
         """Check that clients finish their batches through leader changes and crashes."""
-        levels = [leader.store.cluster_level.level for leader in self.leaders()]
-        if min(levels, default=0) < BATCH_SESSIONS_LEVEL or not self.chance(BATCHES_CHANCE):
+        if not self.leaders() or not self.chance(BATCHES_CHANCE):
             return
         self.fault_rates = CALM._replace(
             drop=0.02, duplicate=0.1, slow=0.05, slow_ticks=4, late=0.2, long_entry=0.1

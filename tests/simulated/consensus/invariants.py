@@ -30,7 +30,6 @@ from typing import TYPE_CHECKING
 from kvstore.data.engine.dirty_rows import KeyRow
 from kvstore.protocol.replies import Argv
 from kvstore.state.store import KeyValueStore, Result
-from kvstore.version import ENVELOPES_LEVEL
 from raft.core.consensus import RaftCore
 from raft.core.entries import Entry, EntryKind
 from raft.core.membership import MemberId, Membership
@@ -442,14 +441,6 @@ class Invariants:
                 all(disk.found_at(position + 1) == leader.log[position] for position in recent),
                 f"what {server.name} acknowledges is not the leader's log",
             )
-
-    def on_proposed(self, server: ObservedServer, payload: bytes) -> None:
-        # The entry's format must be one that the cluster's feature level allows.
-        level = server.store.cluster_level.level
-        self.require(
-            payload[0] <= (2 if level == 1 else 3 if level < ENVELOPES_LEVEL else 4),
-            f"{server.name} proposes an entry of format {payload[0]} at level {level}",
-        )
 
     def on_start(self, server: ObservedServer) -> None:
         server.began = self._cluster.now

@@ -152,8 +152,6 @@ class Ledger:
     def _check_duration(self, life: Lifetime, *, is_over: bool, ago_ms: int = 0) -> None:
         """Check that a value lives for its TTL in true time, within the allowed clock error."""
         cluster, clocks = self._cluster, self._cluster.clocks
-        if cluster.has_level_1:
-            return
         lived_ms = (cluster.now - life.began_at) * TICK_MS - ago_ms
         # Cluster time that was lost at a change of leader may be regained under a later leader.
         fits = (

@@ -15,8 +15,6 @@ from raft.core.leadership import Progress, ProgressState
 from raft.core.membership import MemberId
 from raft.core.messages import AppendEntries
 from raft.core.ready import DiskReadNeeded, Role, SnapshotDue
-from raft.core.version import SUBSCRIPTIONS_PROTOCOL
-from tests.simulated.consensus.health import has_pings
 
 if TYPE_CHECKING:
     from tests.simulated.consensus.cluster import SimCluster, SimServer
@@ -40,8 +38,7 @@ class Replication:
         cluster = self._cluster
         if cluster.chance(cluster.habits.waits):
             server.waits_until = cluster.now + cluster.pause(WAIT_TICKS)
-        can_subscribe = server.program.program.protocol >= SUBSCRIPTIONS_PROTOCOL
-        if cluster.now < server.waits_until and can_subscribe:
+        if cluster.now < server.waits_until:
             server.callers.node.commit_subscriber.expect_commits()
         now_ticks = server.core.leadership.now_ticks
         for progress in server.core.leadership.progress.values():
@@ -83,7 +80,7 @@ class Replication:
         old version that never pipelines.
         """
         cluster = self._cluster
-        has_backlog = not has_pings(server) or cluster.chance(cluster.habits.backlogs)
+        has_backlog = cluster.chance(cluster.habits.backlogs)
         return Link(not cluster.chance(cluster.fault_rates.late), has_backlog)
 
     def _on_timer(self, server: SimServer, set_for: float) -> None:

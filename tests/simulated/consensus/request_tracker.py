@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch, encode_payload, with_timestamp
 from kvstore.state.internal_entries import purge_request
-from kvstore.version import CHUNKS_LEVEL, FORWARDING_LEVEL
+from kvstore.version import CHUNKS_LEVEL, OLDEST_PEER
 from raft.core.chunks import ChunkAssembler, ChunkOutcome
 from raft.core.entries import Entry
 from raft.core.membership import MemberId
@@ -75,6 +75,10 @@ class SimMachine:
         return False
 
     @property
+    def level(self) -> int:
+        return self._server.store.cluster_level.level
+
+    @property
     def protocol(self) -> int:
         return min(self._server.store.cluster_level.level, CHUNKS_LEVEL)
 
@@ -95,6 +99,7 @@ class SimRequestTracker:
         needed: dict[str, Any] = {
             "config": SimpleNamespace(
                 async_replication=False,
+                level_min=OLDEST_PEER.level,
                 refuse_when_stalled=True,
                 election_timeout_max_s=cluster.config.election_ticks_max,
             ),
@@ -119,9 +124,8 @@ class SimRequestTracker:
 
     @property
     def may_write(self) -> bool:
-        """Whether the cluster's feature level lets this server forward writes to the leader."""
-        server = self._server
-        return bool(FORWARDING_LEVEL <= server.store.cluster_level.level == server.program.level)
+        """Whether the cluster has reached this server's level, so that it may send any command."""
+        return bool(self._server.store.cluster_level.level == self._server.program.level)
 
     def write(self, commands: Sequence[Argv], on_done: Callable[[PendingRequest], None]) -> None:
         """Propose each command as its own entry. After a RaftError, none will be executed."""

@@ -111,7 +111,6 @@ class Service:
 
     def _accept(self, server: SimServer, request: Request) -> None:
         request.term = server.core.term
-        request.forward_to_leader &= server.program.level > 1
         if request.argv[0] == b"GETS" and request.forward_to_leader:
             self._read_anywhere(server, request)
         elif request.argv[0] == b"GETS":
@@ -176,7 +175,7 @@ class Service:
             return
         try:
             self._wait_for_old_lease(server)
-            is_sure = server.program.level == 1 or server.cluster_clock.is_synchronized
+            is_sure = server.cluster_clock.is_synchronized and not server.callers.node.awaits_level
             if server.core.role is Role.LEADER and not is_sure:
                 raise NoLeaderError("writes before the time is known")
             self._propose(server, requests)
@@ -186,12 +185,11 @@ class Service:
 
     def _propose(self, server: SimServer, requests: Sequence[Request]) -> None:
         level = server.store.cluster_level.level
-        writes = [split_envelope(self._with_id(request.argv, level)) for request in requests]
+        writes = [split_envelope(self._with_id(request.argv)) for request in requests]
         batches = pack_into_entries(server.cluster_clock.now_ms(), writes, level)
         payloads = [payload for payload, _ in batches]
         index, rest = server.core.propose(payloads), [*requests]
         for payload in payloads:
-            self._cluster.invariants.on_proposed(server, payload)
             count = len(decode_payload(payload)[1])
             server.desk.writes[index], rest = rest[:count], rest[count:]
             index += 1
@@ -201,8 +199,8 @@ class Service:
             request.term = server.core.term
         self._counts["writes"] += len(requests)
 
-    def _with_id(self, argv: Sequence[bytes], level: int) -> Sequence[bytes]:
-        if argv == (b"SESSION", b"OPEN") and level > 1:
+    def _with_id(self, argv: Sequence[bytes]) -> Sequence[bytes]:
+        if argv == (b"SESSION", b"OPEN"):
             return (*argv, b"%d" % self._cluster.rng.randrange(1, 1 << 62))
         return argv
 

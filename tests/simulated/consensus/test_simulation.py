@@ -160,7 +160,6 @@ EXPECTED = {
     "steps down after a failed transfer": 8,
     "TimeoutNow while writing": 10,
     "ticks with a stalled log": 1000,
-    "pings not sent to an older program": 1000,
     **{f"cut: {shape}": 20 for shape in ("ring", "chain", "split", "swizzle", "bridge", "one way")},
     **{f"cut: {shape}": 15 for shape in ("deaf", "mute", "one alone", "one link", "flapping")},
 }

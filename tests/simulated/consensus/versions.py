@@ -2,7 +2,7 @@
 
 A version's feature level says which commands it supports. Each version is a copy of the current
 modules that depend on that level, so it has the current source's bugs. The next version has one
-more command. An older version only has a lower level.
+more command. The version before only has a lower level.
 """
 
 from __future__ import annotations
@@ -20,9 +20,8 @@ import kvstore.state.store
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.protocol.command_spec import ONE_KEY, CommandSpec
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.version import PROGRAM
-from raft.core.messages import FIRST_VERSION, PeerVersion
-from raft.core.version import PINGS_PROTOCOL
+from kvstore.version import OLDEST_PEER, PROGRAM
+from raft.core.messages import PeerVersion
 from tests.support.program import ROOT
 
 NEXT: Final = PeerVersion(PROGRAM.level + 1, "next")
@@ -50,8 +49,7 @@ class SimProgram:
 def program_of(level: int) -> SimProgram:
     if level == PROGRAM.level:
         return SimProgram(PROGRAM, sys.modules)
-    older = FIRST_VERSION._replace(level=level, protocol=min(level, PINGS_PROTOCOL))
-    program = NEXT if level == NEXT.level else older
+    program = NEXT if level == NEXT.level else OLDEST_PEER
     copies = {name: ModuleType(name) for name in _MODULES}
     originals = {name: sys.modules[name] for name in _MODULES}
     sys.modules.update(copies)

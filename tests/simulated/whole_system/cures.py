@@ -145,10 +145,6 @@ class Operator:
         if node.is_running:
             node.stop(may_fail=True)
         shutil.rmtree(node.data_dir, ignore_errors=True)
-        if self._site.founding_release == "0.9.0":
-            # The id of a cluster that 0.9.0 has restored does not name its backup. So a node that
-            # still has this flag waits, and asks to be started without it.
-            node.flags = [flag for flag in node.flags if not flag.startswith("--restore-from")]
         node.start()
 
     def _rebuild_named_nodes(self, problem: dict) -> None:
@@ -167,9 +163,6 @@ class Operator:
         keys = self._call("KEYS", f"{FLOOD_PREFIX}*")
         if isinstance(keys, Error) or not keys:
             return
-        if problem["code"] == "DISK_FULL" and self._site.founding_release == "0.9.0":
-            # A state file created by version 0.9.0 can't shrink on a full disk (CHANGELOG, 0.10.0).
-            self._double_disks(self._cluster.nodes)
         self._act(f"deletes {len(keys) // 3} of {len(keys)} large values")
         poll_until(lambda: not isinstance(self._call("DEL", *keys[::3]), Error), FREED_WITHIN_S, 1)
         if not poll_until(lambda: self._call("SET", "probe", 1) == "OK", FREED_WITHIN_S, 1):

@@ -16,7 +16,6 @@ from tests.simulated.whole_system.limits import (
     Harm,
     Limit,
 )
-from tests.simulated.whole_system.trouble import can_move
 
 UPGRADE, RESTORE = "upgrade", "restore-under-clients"
 
@@ -26,9 +25,6 @@ def upgrade(strike: Strike):
     """Upgrade the nodes one by one. A run with this fault starts on a released version."""
     site, nodes = strike.site, strike.pick_all()
     first_count = strike.rng.randint(1, max(1, len(nodes) - 1))
-    # That version does not hand over its subscribers.
-    if nodes[0].release == "0.9.0":
-        strike.excuse(Limit.MOVE, can_move, Harm.CLOSE | Harm.MISSED_MESSAGE)
     for count, node in enumerate(nodes, 1):
         strike.tell(f"{node} is upgraded from {node.release or 'the same version'}")
         site.hurry_clients()

@@ -15,10 +15,10 @@ from types import ModuleType
 
 import pytest
 
-from tests.raft.support.released import LAST_OF_A_LOWER_LEVEL, LAST_RELEASE, cached_tree
+from tests.raft.support.released import FIRST_OF_THE_LAST_LEVEL, LAST_RELEASE, cached_tree
 from tests.simulated.whole_system.kernel.instrumentation import PRODUCT, InstrumentingLoader
 
-VERSIONS = [LAST_OF_A_LOWER_LEVEL, LAST_RELEASE]
+VERSIONS = [FIRST_OF_THE_LAST_LEVEL, LAST_RELEASE]
 
 trees: dict[str, Path] = {}  # The source tree of each version. Empty without the Git history.
 
