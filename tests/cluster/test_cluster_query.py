@@ -1,17 +1,14 @@
-"""Queries that ask all nodes, such as PUBSUB NUMSUB, when one node hangs or is an old version."""
+"""Queries that ask all nodes, such as PUBSUB NUMSUB, when one node hangs."""
 
 from __future__ import annotations
 
 import time
 from contextlib import ExitStack
 from functools import partial
-from pathlib import Path
 
 import pytest
 
-from kvstore.manager.manager import SERVER_SCRIPT
-from tests.support.processes.cluster import ENDLESS_TIMERS, NO_ELECTIONS, Cluster, RespConnection
-from tests.support.processes.older_server import older_program
+from tests.support.processes.cluster import NO_ELECTIONS, Cluster, RespConnection
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
@@ -51,25 +48,3 @@ def test_cluster_wide_queries_skip_a_hung_node_after_the_first_timeout() -> None
 
         cluster.resume(hung)
         cluster.eventually(lambda: _counts(asking[0]) == [3, 3], "it is asked again")
-
-
-def test_cluster_wide_query_skips_nodes_of_version_0_5_0(tmp_path: Path) -> None:
-    """Version 0.5.0 exits when it gets a peer message that it does not know."""
-    older = older_program(tmp_path, "0.5.0")
-    with Cluster(*ENDLESS_TIMERS, server_script=older) as cluster, ExitStack() as stack:
-        cluster.run_program(SERVER_SCRIPT)
-        old, *upgraded = cluster.node_ids
-        for name in upgraded:
-            cluster.kill(name)
-            cluster.heal()
-        _listen_at_each(cluster, stack)
-        asking = stack.enter_context(cluster.resp(upgraded[0]))
-        cluster.eventually(lambda: _counts(asking) == [2, 2], "the upgraded nodes answer")
-        assert cluster.ask(old, "STATUS")["status"] == "OK"
-
-        cluster.kill(old)
-        cluster.heal()
-        listener = stack.enter_context(cluster.resp(old))
-        listener.ask("SUBSCRIBE", "news")
-
-        cluster.eventually(lambda: _counts(asking) == [3, 2], "all three answer")

@@ -349,7 +349,7 @@ def test_member_restarted_with_a_wrong_address_raises_an_alarm_until_fixed(
 def test_node_joins_again_if_the_cluster_forgot_its_unfinished_join(
     nodes: Nodes,
 ) -> None:
-    """Version 0.1.0 admits an unreachable node, and drops it a minute later without telling it."""
+    """The node has stored the cluster's id, but the cluster does not list it as a member."""
     nodes.start(1, "--primary", join=[1])
     nodes.eventually(lambda: nodes.status(1).get("serving"), "it serves")
     disk = ReplicationLog(nodes.directory / "node2")

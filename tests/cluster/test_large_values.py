@@ -7,18 +7,14 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from itertools import pairwise, permutations
-from pathlib import Path
 from typing import cast
 
 import pytest
 import redis
 
-from kvstore.manager.manager import SERVER_SCRIPT
-from kvstore.version import PROGRAM
 from tests.cluster.chaos.links import LinkConditions, Network
 from tests.cluster.chaos.stage import ChaosCluster
 from tests.support.processes.cluster import Cluster, RespConnection, TermWatch
-from tests.support.processes.older_server import older_program
 from tests.support.sampling import sample
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
@@ -78,47 +74,6 @@ def test_replicating_a_large_value_over_slow_links_does_not_block_other_clients(
         assert replicated_bytes() > VALUE_BYTES, "the value has taken the links that are measured"
     cluster.heal()
     cluster.await_in_sync()
-
-
-@pytest.mark.parametrize("version", sample(["0.4.0", "0.5.0"], every=2, offset=1))
-def test_large_values_reach_all_nodes_in_each_step_of_an_upgrade(
-    tmp_path: Path, version: str
-) -> None:
-    """An old primary sends legacy chunks. A new one sends whole entries until all are upgraded."""
-    network = Network(1)
-    cluster = ChaosCluster(
-        network, *TIMERS, nodes=3, server_script=older_program(tmp_path, version)
-    )
-
-    def write(key: str, node_id: str) -> None:
-        with cluster.resp(node_id) as connection:
-            assert connection.ask("SET", key, key.encode() * (1 << 20)) == "OK"
-        cluster.await_in_sync()
-
-    try:
-        cluster.heal()
-        first, second, third = cluster.primary(), *cluster.secondaries()
-        cluster.run_program(SERVER_SCRIPT)
-        for node_id in (second, third):
-            cluster.kill(node_id)
-            cluster.heal()
-        network.change(permutations(cluster.node_ids, 2), SLOW)
-        assert cluster.primary() == first
-        write("pieces", first)
-        # The proxy forwards only whole frames, so one huge frame would stall a slow link.
-        network.heal()
-        cluster.ask(first, "FAILOVER")
-        write("whole", cluster.primary([second, third]))
-        cluster.kill(first)
-        cluster.heal()
-        cluster.eventually(lambda: cluster.await_in_sync()["level"] == PROGRAM.level, "all agree")
-        write("parts", first)
-        with cluster.resp(first) as connection:
-            for key in ("pieces", "whole", "parts"):
-                assert connection.ask("GET", key) == key.encode() * (1 << 20)
-    finally:
-        cluster.close()
-        network.close()
 
 
 def test_large_value_can_be_written_in_a_pipeline_transaction_or_script() -> None:

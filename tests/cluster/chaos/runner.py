@@ -166,7 +166,6 @@ def run(
         nodes=fault.nodes,
         witness=fault.witness,
         server_script=server_script or fault.server_script,
-        first_server_script=fault.first_server_script,
         timers=fault.timers,
         tls=fault.tls,
     )
@@ -199,8 +198,7 @@ def _run(
 ) -> None:
     cluster, notes = stage.cluster, plain.notes
     before = resource_counts(cluster)
-    # ExactlyOnce needs batch sessions, which a cluster with an older node does not support.
-    kinds = WORKLOADS if fault.first_server_script else (*WORKLOADS, ExactlyOnce)
+    kinds = (*WORKLOADS, ExactlyOnce)
     others = [kind(cluster.full_addresses, notes, result.seed) for kind in kinds]
     load = Load(notes, [*others, plain, Workers(cluster, notes, result.seed)])
 

@@ -87,13 +87,11 @@ class ChaosCluster(Cluster):
         nodes: int,
         witness: bool = False,
         server_script: Path = SERVER_SCRIPT,
-        first_server_script: Path | None = None,
         timers: Sequence[str] = SHORT_TIMERS,
         tls: bool = False,
     ) -> None:
         self._network = network
         self._lives: list[ProcessLifetime] = []
-        self._first_server_script = first_server_script
         self._bad_disks: list[Interval] = []
         self._sicknesses: list[Interval] = []
         super().__init__(nodes=nodes)
@@ -126,9 +124,6 @@ class ChaosCluster(Cluster):
     ) -> psutil.Process:
         flags = dict(w.removeprefix("--").split("=", 1) for w in command if "=" in w)
         node_id = flags["node-id"]
-        if self._first_server_script and node_id == self.node_ids[0]:
-            usual = str(self.manager.server_script)
-            command = [str(self._first_server_script) if w == usual else w for w in command]
         self._network.serve(node_id, int(flags["port"]), int(flags["peer-port"]))
         env = {**env, DISK: str(self._disk_faults)}
         life = ProcessLifetime(int(flags["port"]), time.monotonic())
@@ -275,7 +270,6 @@ class FaultClass:
     tls: bool = False  # If true, the nodes use TLS with each other.
     server_args: tuple[str, ...] = ()
     server_script: Path = SERVER_SCRIPT
-    first_server_script: Path | None = None  # Replaces server_script for the first node.
     is_mixed: bool = False  # If true, half of the rounds also run with slow, lossy links.
     # The limit on how long all clients at once may go without a reply. The default allows for a few
     # failed elections, and for a round that stops a majority.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 from dataclasses import replace
-from pathlib import Path
 from typing import Final
 
 import pytest
@@ -12,10 +11,9 @@ import pytest
 from tests.cluster.chaos import runner
 from tests.cluster.chaos.classes import EARLY, SILENT_LEADER
 from tests.cluster.chaos.runner import run
-from tests.cluster.chaos.sickness import frozen, mute, power_off
+from tests.cluster.chaos.sickness import frozen
 from tests.cluster.chaos.stage import FaultClass
 from tests.support.processes.cluster import WAIT_TIMEOUT_S
-from tests.support.processes.older_server import older_program
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -32,26 +30,6 @@ def test_history_stays_linearizable_when_an_unhealthy_primary_is_replaced_early(
 ) -> None:
     # Only `make chaos` checks how long clients wait, because that needs an idle machine.
     result = run(replace(fault, pause_s_max=WAIT_TIMEOUT_S), RUN_S, SEED)
-
-    assert result.verdict == "passed", result.report
-
-
-@pytest.mark.exhaustive
-def test_silent_primary_is_replaced_even_if_one_voter_runs_an_older_version(
-    tmp_path: Path,
-) -> None:
-    """The older node leads first. It answers no pings, so only a normal election replaces it."""
-    fault = FaultClass(
-        "mixed versions",
-        (power_off, mute),
-        nodes=5,
-        timers=(),
-        first_server_script=older_program(tmp_path, "0.6.0"),
-        pause_s_max=WAIT_TIMEOUT_S,
-        logged=(SILENT_LEADER,),
-    )
-
-    result = run(fault, RUN_S, SEED)
 
     assert result.verdict == "passed", result.report
 
