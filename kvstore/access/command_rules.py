@@ -29,7 +29,6 @@ from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.unsupported_commands import (
     MISSING_COMMANDS,
     MODULE_CATEGORIES,
-    NEWER_COMMANDS,
 )
 
 # The categories that ACL CAT lists.
@@ -102,17 +101,6 @@ _OWN_EQUIVALENTS: Final = {
     "psync": "backup",
 }
 _CONTAINERS: Final = frozenset(name.partition("|")[0] for name in _COVERED if "|" in name)
-# An older node would ignore an ACL rule that names a command or category unknown to it, and any
-# selector with that rule. So each name here may be used only from the given cluster level (feature
-# version) on. Add new subcommands by hand. New commands get their level from their ``CommandSpec``.
-_TARGET_LEVELS: Final[Mapping[str, int]] = {
-    **dict.fromkeys(("@array", *map(str.lower, NEWER_COMMANDS)), 8),
-    **dict.fromkeys(("top", "memory|overview", "memory|scan"), 9),
-    **dict.fromkeys(("once|from", "once|id", "once|nack", "once|nodes", "once|probe"), 9),
-    "once|proxy": 10,
-    **dict.fromkeys(("once|fence", "once|script", "once|scripts"), 11),
-    **{spec.name.lower(): spec.level for spec in registry.TABLE if spec.level >= 11},
-}
 # By convention the commands of a module have a prefix with a dot: json.get, _ft.config|get.
 _MODULE_COMMAND: Final = re.compile(r"\w+\.[\w.|-]+")
 
@@ -141,12 +129,12 @@ def parse_rule(arg: bytes) -> str | None:
 
 
 def level_of_rule(rule: str) -> int:
-    """Return the cluster level (feature version) that an ACL rule such as ``+top`` needs.
+    """Return the cluster level that an ACL rule such as ``+get`` needs: that of its command.
 
-    Returns 0 if every version knows the command or category that the rule names.
+    A node ignores a rule that names a command unknown to it, and any selector with that rule.
     """
-    target = rule[1:]
-    return max(_TARGET_LEVELS.get(name, 0) for name in (target, target.partition("|")[0]))
+    spec = registry.COMMANDS.get(rule[1:].partition("|")[0].upper())
+    return spec.level if spec else 0
 
 
 def simplify_rules(rules: Sequence[str]) -> tuple[str, ...]:
@@ -162,18 +150,18 @@ def simplify_rules(rules: Sequence[str]) -> tuple[str, ...]:
             effective.append(rule)
             decided |= _commands_of_rule_target(rule[1:])
     kept, allowed = [first], commands_allowed_by([first])
-    # Versions before 0.15.0 lack rule 4, and read the same stored rules. A denial must be kept as
+    # Nodes of level 11 lack rule 4, and read the same stored rules. A denial must be kept as
     # long as they need it, as ``-delete`` after ``-del``.
-    allowed_by_older = allowed.copy()
+    allowed_at_level_11 = allowed.copy()
     for rule in reversed(effective):
         if rule[0] == "+" and not _includes_rule_target(allowed, rule[1:]):
             kept.append(rule)
             allowed |= _commands_of_rule_target(rule[1:])
-            allowed_by_older |= _commands_of_rule_target(rule[1:])
-        elif rule[0] == "-" and not allowed_by_older.isdisjoint(_commands_denied_by(rule[1:])):
+            allowed_at_level_11 |= _commands_of_rule_target(rule[1:])
+        elif rule[0] == "-" and not allowed_at_level_11.isdisjoint(_commands_denied_by(rule[1:])):
             kept.append(rule)
             allowed -= _commands_denied_by(rule[1:])
-            allowed_by_older -= _commands_of_rule_target(rule[1:])
+            allowed_at_level_11 -= _commands_of_rule_target(rule[1:])
     return tuple(kept)
 
 

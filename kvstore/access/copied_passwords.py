@@ -1,12 +1,12 @@
-"""Finds passwords of the ``default`` user that an old version may have replicated by mistake.
+"""Finds passwords of the ``default`` user that were replicated by mistake, below cluster level 11.
 
-A node's password file is meant to be local. But in versions up to 0.9.0, ``ACL SETUSER default``
-copies its passwords into the replicated state. The copies look just like passwords that were set on
-purpose. So if an old version has changed that user, each of its passwords is a *suspect*.
+A node's password file is meant to be local. But in data from below level 11, ``ACL SETUSER default``
+has copied its passwords into the replicated state. The copies look just like passwords that were
+set on purpose. So if that user was changed below level 11, each of its passwords is a *suspect*.
 
-When the last member has been upgraded (cluster level PASSWORD_SOURCES_LEVEL), the store takes a
-snapshot of the ``default`` user, under the system key ``OLD_DEFAULT_USER``. The passwords in that
-snapshot are the suspects. Each stays a suspect until it is removed, or a command sets it again.
+When the cluster level reaches 11 (PASSWORD_SOURCES_LEVEL), the store takes a snapshot of the
+``default`` user, under the system key ``OLD_DEFAULT_USER``. The passwords in that snapshot are the
+suspects. Each stays a suspect until it is removed, or a command sets it again.
 
 This module does no I/O. ``kvstore/watchdog/password_checks.py`` removes the suspects that are
 certainly copies, and reports the others.
@@ -28,8 +28,7 @@ _DEFAULT: Final = DEFAULT_USER.encode()
 def suspects(store: KeyValueStore) -> set[str]:
     """Return the password hashes of the ``default`` user that may be accidental copies.
 
-    A node's password file is meant to be local. But in versions up to 0.9.0, ``ACL SETUSER
-    default`` copies its passwords into the replicated state.
+    This also works on a store that is still below level 11, and so has no snapshot of that user.
     """
     stored = _hashes(store.system_value(USER + _DEFAULT))
     if store.cluster_level.level >= PASSWORD_SOURCES_LEVEL:

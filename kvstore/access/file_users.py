@@ -85,7 +85,7 @@ class LineChange(NamedTuple):
     def may_undo_a_command(self) -> bool:
         """Whether applying this line of the ACL file might undo an ACL SETUSER.
 
-        Versions before 0.10.0 don't record which lines they have applied. So a line that looks new
+        Data from below level 11 has no record of the applied lines. So a line that looks new
         may have been applied long ago, and ACL SETUSER may have changed the user since.
         """
         return self.line is not None and self.record is None and not self.is_open

@@ -1,8 +1,8 @@
 """Converts ACL rules to and from the format in which users are stored.
 
-Stored rules use the ACL categories of version 0.6.0, so that old and new nodes agree on a user's
-permissions. But some commands have moved to other categories since 0.6.0. A rule such as ``+@read``
-therefore covers different commands in the two versions.
+Stored rules always use the ACL categories of cluster level 7, so that the data of every level means
+the same permissions. But some commands are in other categories today. A rule such as ``+@read``
+therefore covers different commands in the stored format than in ACL SETUSER.
 
 To make up for that, the conversion appends an explicit rule, such as ``-memory|stats``, for each
 affected command.
@@ -20,9 +20,8 @@ from kvstore.commands import registry
 
 _Categories = Mapping[str, Iterable[str]]  # the categories of each command or subcommand
 
-# The commands whose ACL categories have changed since version 0.6.0, with their categories in
-# 0.6.0. Some CLUSTER subcommands have changed too, but are not listed because they only return an
-# error.
+# The commands that have other ACL categories in the stored format, with those categories. Some
+# CLUSTER subcommands differ too, but are not listed because they only return an error.
 _STORED_CATEGORIES: Final[_Categories] = {
     "delex": ("keyspace", "write", "fast"),
     **{
@@ -46,29 +45,28 @@ _CURRENT_CATEGORIES: Final[_Categories] = {
 
 
 def to_stored(rules: Sequence[str]) -> list[str]:
-    """Convert ACL rules for storage, so that they allow the same commands in version 0.6.0.
+    """Convert ACL rules for storage, so that they allow the same commands in the stored format.
 
-    That version puts some commands into other ACL categories, so ``+@read`` alone would differ.
+    That format puts some commands into other ACL categories, so ``+@read`` alone would differ.
     """
     return [*rules, *_category_fixup_rules(rules, _CURRENT_CATEGORIES, _STORED_CATEGORIES)]
 
 
 def from_stored(rules: Sequence[str]) -> list[str]:
-    """Convert stored ACL rules so that they allow the same commands in this version.
+    """Convert stored ACL rules so that they allow the same commands with today's categories.
 
-    Stored rules are written for version 0.6.0, which puts some commands into other ACL categories.
     As an exception, the result may allow more HELP subcommands, such as CONFIG HELP.
     """
     added = _category_fixup_rules(rules, _STORED_CATEGORIES, _CURRENT_CATEGORIES)
-    # Leave out denials of HELP subcommands, such as ``-config|help``. In 0.6.0, -@dangerous denies
-    # four of them. Preserving that would add four rules to every user with -@dangerous.
+    # Leave out denials of HELP subcommands, such as ``-config|help``. In the stored format,
+    # -@dangerous denies four of them. Preserving that would add four rules to every user who has it.
     return [*rules, *(rule for rule in added if rule[0] == "+" or not rule.endswith("|help"))]
 
 
 def _category_fixup_rules(rules: Sequence[str], meant: _Categories, read: _Categories) -> list[str]:
-    """Return the extra ACL rules that keep the meaning of ``rules`` in another version.
+    """Return the extra ACL rules that keep the meaning of ``rules`` in the other format.
 
-    Two versions may put a command into different ACL categories. ``rules`` were written for the
+    The two formats may put a command into different ACL categories. ``rules`` were written for the
     categories in ``meant``, but will be interpreted with the categories in ``read``.
     """
     positions = {rule[1:]: at for at, rule in enumerate(rules)}
@@ -83,7 +81,7 @@ def _category_fixup_rules(rules: Sequence[str], meant: _Categories, read: _Categ
         at, read_at = deciding(name, meant), deciding(name, read)
         if rules[at][0] != rules[read_at][0]:
             added.append(rules[at][0] + name)
-        # In the other version, a later denial such as ``-delex`` could override a rule that allows
+        # In the other format, a later denial such as ``-delex`` could override a rule that allows
         # one first argument, such as ``+delex|key``. So repeat those narrower rules at the end.
         if at != read_at and rules[at][0] == "-":
             added += [rule for rule in rules[at:] if rule.startswith(f"+{name}|")]

@@ -49,7 +49,6 @@ from kvstore.protocol.glob_patterns import Matcher, compile_glob, split_at_stars
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.protocol.replies import Argv
 from kvstore.settings.passwords import DEFAULT_USER
-from kvstore.version import SELECTORS_LEVEL, USERS_LEVEL
 
 USER_BYTES_MAX: Final = 64 * 1024  # the size limit for one user's rules
 
@@ -273,7 +272,7 @@ class User:
     def level(self) -> int:
         """The lowest cluster level (feature version) that supports all of this user's rules."""
         rules = [rule for each in (self, *self.selectors) for rule in each.command_rules]
-        return max([SELECTORS_LEVEL if self.selectors else USERS_LEVEL, *map(level_of_rule, rules)])
+        return max(map(level_of_rule, rules))
 
     @property
     def flags(self) -> list[str]:
@@ -366,8 +365,8 @@ def parse_stored_user(name: str, text: str) -> User:
     builder = _UserBuilder(User(name), is_stored=True)
     for rule in _join_selectors(encode_arg(text).split(b" ")):
         try:
-            # Versions up to 0.6.0 accept "+client|" to mean "+client", and store the rule with its
-            # trailing "|". Remove that character.
+            # A user that was stored up to level 7 may have a rule such as "+client|", which means
+            # "+client". Remove the trailing "|".
             builder.apply(_EMPTY_SUBCOMMAND.sub(rb"\1", rule))
         except BadRequestError:
             # Another version stored a rule that we can't parse. Two kinds are safe to skip: a rule

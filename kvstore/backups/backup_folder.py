@@ -88,7 +88,7 @@ class BackupFolder:
         _, owner = _split_name(path.name)
         if owner:
             return owner == self._node.identity.cluster_id
-        # Older versions put no cluster id into the name. Such a backup is ours if it lists one of
+        # The old format of the name has no cluster id. Such a backup is ours if it lists one of
         # our members, because a member id never belongs to two clusters.
         try:
             membership = read_header(path).membership
@@ -140,8 +140,8 @@ class BackupFolder:
         except FileNotFoundError:
             return None
         except ValueError:
-            # The marker file should hold the data's size at the time of the deletion, but version
-            # 0.12.0 leaves it empty. Use the size of the newest good backup instead.
+            # The marker file should hold the data's size at the time of the deletion, but it is
+            # empty after a crash, and in its old format. Use the newest good backup's size instead.
             newest_bytes = self.measure_newest_bytes()
             return max(0, size_bytes - newest_bytes) if newest_bytes else 0
 

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvstore.state.entry_payload import encode_payload
-from kvstore.version import NOTICES_LEVEL
 from raft.core.membership import Member
 from raft.node import RaftNode
 from raft.status import NodeStatus
@@ -62,9 +61,7 @@ class PeerBackups:
         """Tell the other nodes of this node's backups. Call it every few seconds."""
         me = self._node.identity.member_id.encode()
         rows = (f"{index} {name} {unix_ms}".encode() for index, name, unix_ms in backups)
-        self._node.peers.broadcast(
-            encode_payload(0, (BACKUPS_MESSAGE, me, *rows)), level=NOTICES_LEVEL
-        )
+        self._node.peers.broadcast(encode_payload(0, (BACKUPS_MESSAGE, me, *rows)))
 
     def on_message(self, member_id: bytes, *rows: bytes) -> None:
         fields = (row.decode().split() for row in rows)

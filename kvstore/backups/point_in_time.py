@@ -398,7 +398,7 @@ def _scheduled_backups(
             header = read_header(path)
         except (StateDbError, OSError):
             continue  # the file belongs to another user, or was just deleted
-        # Older versions put no cluster id into the file name. For their backups, identify the
+        # The old format of the file name has no cluster id. For such a backup, identify the
         # cluster by the member ids in the header.
         found[owner or _owning_cluster(header, members)].append(BaseBackup.of(path, header))
     return found

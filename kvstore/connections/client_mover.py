@@ -125,7 +125,7 @@ class ClientMover:
         if client in self._moved:
             return False
         if client.is_listening:
-            return self._handover.is_supported and _only_subscribes(client)
+            return _only_subscribes(client)
         return client.activity.is_executing() or now_s - client.last_request.at_s <= ACTIVE_S
 
     def _move(self, count: int) -> None:

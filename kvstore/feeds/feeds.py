@@ -91,8 +91,8 @@ class Feeds(ApplyObserver):
         """Deliver a message that was published on another node.
 
         ``source`` and ``number`` identify the message by its publishing process and sequence
-        number. ``SubscriberHandover`` needs them to replay messages. Both are empty below cluster
-        level 11.
+        number. ``SubscriberHandover`` needs them to replay messages. A node of level 11 leaves
+        both out until it has applied the entry that raises the cluster level to 11.
         """
         record = None
         if source and self.handover.is_recording:

@@ -37,7 +37,6 @@ from kvstore.persistence.state_machine import StoreMachine
 from kvstore.protocol.resp import OK_LINE
 from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
 from kvstore.state.entry_payload import encode_payload
-from kvstore.version import STOPPING_LEVEL
 from raft.core.membership import MemberId
 from raft.node import RaftNode
 
@@ -52,9 +51,6 @@ CATCH_UP_S_MAX: Final = 2.0
 _CATCH_UP_POLL_S: Final = 0.005
 # The last message to a subscriber of a stopping node. %b is the *ticket*, a token with which the
 # client resumes its subscriptions at another node.
-#
-# Clients older than 0.10.0 can't use a ticket. The error code is RESUME because they treat that
-# code as a failed connection.
 _TICKET_REPLY: Final = (
     b"-RESUME this node is stopping: continue with ONCE RESUME elsewhere, after ONCE FROM %b\r\n"
 )
@@ -144,15 +140,9 @@ class SubscriberHandover:
     def broadcast_locked(self, message: Message, defer: bool) -> None:
         """Send a message that was published here to the other nodes."""
         kind, channel, payload = message
-        args = [kind.value, channel, payload]
-        # Add this process's id and a sequence number to the message, but only if the cluster has
-        # reached STOPPING_LEVEL. Older members would not understand them. A node announces that it
-        # is stopping only at that level. So an entry in ``_stops`` proves the level too, even
-        # before this node has applied the log entry that raises it.
-        if self._stops or self._machine.store.cluster_level.level >= STOPPING_LEVEL:
-            self._published_count += 1
-            args += self._source, b"%d" % self._published_count
-            self.record_locked(self._source, self._published_count, message)
+        self._published_count += 1
+        self.record_locked(self._source, self._published_count, message)
+        args = kind.value, channel, payload, self._source, b"%d" % self._published_count
         self._node.peers.broadcast(encode_payload(0, args), defer=defer)
 
     def record_locked(self, source: bytes, number: int, message: Message) -> None:
@@ -207,14 +197,10 @@ class SubscriberHandover:
             node.loop.call_at(node.clock.now_s() + BACKLOG_S, partial(self._forget, stop_id))
             sender = node.identity.member_id.encode(), self._source
             args = MARKER_MESSAGE, stop_id, *sender, b"%d" % count, b"%d" % index
-            node.peers.broadcast(encode_payload(0, args), level=STOPPING_LEVEL)
+            node.peers.broadcast(encode_payload(0, args))
         return stop
 
     # ---- On the node that stops ----
-
-    @property
-    def is_supported(self) -> bool:
-        return self._machine.store.cluster_level.level >= STOPPING_LEVEL
 
     def prepare(self) -> bool:
         """Ask all nodes to buffer Pub/Sub messages, because this node is about to stop.

@@ -58,7 +58,7 @@ class KnownFiles:
     def __init__(self, data_dir: Path) -> None:
         self._path = data_dir / _RECORD_NAME
         self.files: list[KnownFile] = []
-        # Whether ``redis-files.json`` was found. Versions up to 0.9.0 don't write that file.
+        # Whether ``redis-files.json`` was found. A directory from below level 11 lacks it.
         self.exists = False
         with suppress(OSError, ValueError, TypeError):
             rows = map(KnownFile._make, json.loads(self._path.read_bytes()))

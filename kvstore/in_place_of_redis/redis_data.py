@@ -206,7 +206,7 @@ def _check_for_changes(settings: Settings, found: FoundFiles, *, is_dry_run: boo
         paths.append(files.saved_dump)
     identify = record.recognize if is_dry_run else record.identify
     known = {path: identify(path) for path in paths}
-    # Versions up to 0.9.0 did not list their dumps in ``redis-files.json``. Recognize those dumps
+    # A directory from below level 11 has no ``redis-files.json`` to list our dumps. Recognize them
     # by their header, so that they are not mistaken for files that someone else has written.
     if not record.exists:
         own = [path for path in paths if path not in found.aof and is_written_by_this_store(path)]

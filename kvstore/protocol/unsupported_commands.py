@@ -59,11 +59,6 @@ MISSING_COMMANDS: Final[Mapping[str, frozenset[str]]] = _MISSING_FROM_REDIS_7 | 
 MISSING_TOP_LEVEL_COMMANDS: Final = {
     name: each for name, each in MISSING_COMMANDS.items() if "|" not in name
 }
-# ACL rules may name these commands only once all members are newer than 0.6.0, because 0.6.0 does
-# not recognize them. Not all of them are implemented in this version.
-NEWER_COMMANDS: Final = frozenset(
-    (*_ADDED_LATER, "DELIFEQ", "DIGEST", "ONCE", "WAITAOF", "XACKDEL", "XDELEX", "XNACK")
-)
 # The ACL categories of the modules that come with Redis 8 or Valkey.
 MODULE_CATEGORIES: Final = frozenset(
     ("json", "search", "timeseries", "bloom", "cuckoo", "cms", "topk", "tdigest")

@@ -48,7 +48,7 @@ from kvstore.service.service import Service
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
 from kvstore.state.system_keys import FILE_USER, IMPORTED_USER, OLD_DEFAULT_USER, USER
-from kvstore.version import USER_SOURCES_LEVEL, USERS_LEVEL
+from kvstore.version import USER_SOURCES_LEVEL
 
 log = logging.getLogger(__name__)
 
@@ -108,8 +108,8 @@ def _update_user(
     # Before a user's first change, save the rules that it got from the ACL file. A later comparison
     # with this copy shows whether the file was edited.
     if line := first_text(service.store, name):
-        update(FILE_USER + name, USERS_LEVEL, lambda old: None if old else line)
-    return update(USER + name, USERS_LEVEL, change_text)
+        update(FILE_USER + name, lambda old: None if old else line)
+    return update(USER + name, change_text)
 
 
 def _apply_rules(service: Service, name: bytes, rules: Sequence[bytes]) -> bool:
@@ -123,12 +123,12 @@ def _apply_rules(service: Service, name: bytes, rules: Sequence[bytes]) -> bool:
         )
     own = service.access.node_hashes
     is_changed = _update_user(service, name, partial(_changed_default_user, rules, own))
-    # Versions up to 0.9.0 copied a node's configured passwords into the replicated default user,
+    # Data from below level 11 may have a node's configured passwords in the replicated default user,
     # where they outlive the configuration. OLD_DEFAULT_USER lists the passwords that may be such
     # copies. A password that this command sets is intended, so take it off that list.
     if given := suspects(service.store) & _hashes_of(rules, b">"):
         forget = partial(without_hashes, hashes=given)
-        service.proposer.update_system_key(OLD_DEFAULT_USER, USERS_LEVEL, forget)
+        service.proposer.update_system_key(OLD_DEFAULT_USER, forget)
     return is_changed
 
 
@@ -210,7 +210,7 @@ def _delete_user(service: Service, name: bytes) -> bool:
 
 def _clear_key(service: Service, key: bytes) -> None:
     if service.store.system_value(key):
-        service.proposer.update_system_key(key, USERS_LEVEL, lambda old: b"" if old else None)
+        service.proposer.update_system_key(key, lambda old: b"" if old else None)
 
 
 @handles("ACL LOAD")
@@ -247,7 +247,7 @@ def _revoke_unlisted_users(client: Client, argv: Argv) -> Reply:
     if service.store.cluster_level.level >= USER_SOURCES_LEVEL:
         for name in file.names:
             key, add = IMPORTED_USER + encode_arg(name), partial(add_source, file, name)
-            service.proposer.update_system_key(key, USER_SOURCES_LEVEL, add)
+            service.proposer.update_system_key(key, add)
     # The caller's own user goes last, so that it can repeat an interrupted import.
     own_name = client.user.name if client.user else ""
     is_node_file = node_file is not None and os.path.abspath(node_file) in paths

@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import asdict, replace
 from enum import StrEnum
 from threading import Semaphore
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from kvstore.backups.backup_state import BackupState
 from kvstore.client_state.client import Client
@@ -48,7 +48,7 @@ from kvstore.settings.config import Settings
 from kvstore.settings.value_types import parse_node_id
 from kvstore.state.store import KeyValueStore
 from kvstore.text import manual_links
-from kvstore.version import PROGRAM, WITNESS_LEVEL
+from kvstore.version import PROGRAM
 from raft.core.entries import encode_entries
 from raft.core.errors import NotLeaderError, RaftError
 from raft.core.membership import Identity, Member, MemberId, Membership, new_id
@@ -60,7 +60,6 @@ from raft.transport.peer_auth import OutdatedPeerError
 
 log = logging.getLogger(__name__)
 
-NO_WITNESS_YET: Final = "a witness can join once every node runs version 0.6.0 or later"
 _CHUNK_LENGTH = struct.Struct(">I")
 
 _Value = TypeVar("_Value")
@@ -439,8 +438,6 @@ def _check_newcomer(node: RaftNode, members: Membership, newcomer: Member) -> No
             )
     if objection := members.reason_not_to_add(newcomer):
         raise BadRequestError(objection)
-    if newcomer.witness and node.internal.cluster_level < WITNESS_LEVEL:
-        raise BusyError(NO_WITNESS_YET)
     # One data node plus a witness is less available than one node alone, because both would have to
     # be up.
     if newcomer.witness and len(members.voters) < 2:

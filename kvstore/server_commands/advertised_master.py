@@ -6,8 +6,8 @@ that, the advertised master stays the same when Raft elects another leader. It c
 that node dies, is partitioned, becomes unhealthy or leaves the cluster.
 
 Its member id is stored in the replicated state, so all nodes name the same master in INFO and
-SENTINEL. The leader updates it: see ``MasterAdvertiser``. With ``--secondaries refuse``, or while a
-member is too old for this feature, clients are simply told of the leader.
+SENTINEL. The leader updates it: see ``MasterAdvertiser``. With ``--secondaries refuse``, clients are
+simply told of the leader.
 """
 
 from __future__ import annotations

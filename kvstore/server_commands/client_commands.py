@@ -179,7 +179,7 @@ def _kill_clients(
 def _await_victims(client: Client, answers: Sequence[Sequence[bytes]]) -> int:
     """Wait until the killed clients can change nothing any more, and return their number.
 
-    ``answers`` has each node's result of ``_kill_clients``. A node before 0.15.0 gives only the
+    ``answers`` has each node's result of ``_kill_clients``. A node of level 11 gives only the
     number, and is not waited for. Raises OutcomeUnknownError.
     """
     for answer in answers:

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from kvstore.client_state.client import Client
-from kvstore.errors import BadRequestError, NotYetKnownError
+from kvstore.errors import BadRequestError
 from kvstore.peers.cluster_query import ClusterQuery
 from kvstore.protocol.arguments import printable, syntax_error
 from kvstore.protocol.glob_patterns import glob_match
@@ -85,28 +85,15 @@ def _config_set(client: Client, argv: Argv) -> Reply:
             appliers[newer], new = prepare_change(service, newer, own), None
         if newer in FOR_ALL_NODES:
             for_all[newer] = new
-    if for_all and _set_cluster_wide(client, for_all):
-        appliers = {name: apply for name, apply in appliers.items() if name not in for_all}
+    if for_all and replicated_config.set_cluster_wide(service, for_all):
+        by = client.user.name if client.user else ""
+        names, host = " ".join(for_all), client.socket.origin
+        log.info("settings of all nodes changed names=%s by=%s from=%s", names, by, host)
     with service.runtime_config.lock:
-        for apply in appliers.values():
-            apply()
+        for name, apply in appliers.items():
+            if name not in for_all:
+                apply()
     return OK
-
-
-def _set_cluster_wide(client: Client, new: Mapping[str, bytes | None]) -> bool:
-    """Replicate new setting values to all nodes, and return True.
-
-    Return False if a member's version is too old for cluster-wide settings. The caller then applies
-    the values on this node only.
-    """
-    try:
-        if replicated_config.set_cluster_wide(client.service, new):
-            by = client.user.name if client.user else ""
-            names, host = " ".join(new), client.socket.origin
-            log.info("settings of all nodes changed names=%s by=%s from=%s", names, by, host)
-    except NotYetKnownError:
-        return False
-    return True
 
 
 def _parse_new_values(service: Service, argv: Argv) -> dict[str, bytes]:

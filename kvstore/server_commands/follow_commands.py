@@ -14,7 +14,6 @@ from kvstore.protocol.arguments import parse_canonical_int
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.server_commands.registration import handles
 from kvstore.state.system_keys import CHANGES_KEPT
-from kvstore.version import USERS_LEVEL
 
 _SINCE: Final = b"SINCE"
 # The most patterns per watcher. Each changed key may have to be matched against all of them.
@@ -48,9 +47,7 @@ def create_watcher(
         raise TooLargeError(f"a client may follow {PATTERNS_MAX} patterns at most")
     service = client.service
     if not service.store.system_value(CHANGES_KEPT):
-        service.proposer.update_system_key(
-            CHANGES_KEPT, USERS_LEVEL, lambda text: None if text else b"yes"
-        )
+        service.proposer.update_system_key(CHANGES_KEPT, lambda text: None if text else b"yes")
     # Wait until this node has applied all acknowledged writes, so that the stream starts after
     # them.
     service.node.read_barrier(forward_to_leader=True)

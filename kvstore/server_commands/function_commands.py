@@ -27,7 +27,6 @@ from kvstore.service.service import Service
 from kvstore.state import function_libraries
 from kvstore.state.function_libraries import Library
 from kvstore.state.system_keys import LIBRARIES
-from kvstore.version import FUNCTIONS_LEVEL
 
 
 def _current_libraries(client: Client) -> list[Library]:
@@ -46,7 +45,7 @@ def _update_libraries(client: Client, change: Callable[[list[Library]], Sequence
         new = function_libraries.encode_libraries(change(function_libraries.decode_libraries(old)))
         return None if new == old else new
 
-    client.service.proposer.update_system_key(LIBRARIES, FUNCTIONS_LEVEL, change_text)
+    client.service.proposer.update_system_key(LIBRARIES, change_text)
 
 
 def _load_in_worker(client: Client, codes: Sequence[bytes]) -> list[Library]:

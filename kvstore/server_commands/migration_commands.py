@@ -18,14 +18,13 @@ from kvstore.commands.dispatch import COMMAND_FUNCTIONS as KEY_FUNCTIONS
 from kvstore.data.dump import encode_dump
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.rdb_value_conversion import export_value
-from kvstore.errors import BadRequestError, BusyError, MismatchError, NotYetKnownError
+from kvstore.errors import BadRequestError, BusyError, MismatchError
 from kvstore.protocol.arguments import parse_int
 from kvstore.protocol.replies import OK, Argv, Reply
 from kvstore.protocol.slot_map import parse_shards
 from kvstore.server_commands.registration import handles
 from kvstore.service.service import Service
 from kvstore.state.migration import MIGRATION_KEY, MigrationState
-from kvstore.version import MIGRATION_LEVEL
 
 SCANNED_KEYS: Final = 1000
 READ_BYTES_MAX: Final = 1 << 20
@@ -41,10 +40,6 @@ def _handover_status(client: Client, argv: Argv) -> Reply:
     service.proposer.catch_up()
     with service.machine.lock:
         store = service.store
-        # Check now that all members are new enough to finish a migration, so that it does not fail
-        # after hours of copying.
-        if store.cluster_level.level < MIGRATION_LEVEL:
-            raise NotYetKnownError.at(store.cluster_level.level, MIGRATION_LEVEL)
         fields = {
             "keys": len(store.databases[0]),
             "other_databases": [
@@ -179,7 +174,7 @@ def _stop_writes(client: Client, argv: Argv) -> Reply:
         name = MigrationState(service.node.cluster_clock.now_ms() + duration_ms).encode()
         return name
 
-    service.proposer.update_system_key(MIGRATION_KEY, MIGRATION_LEVEL, stop)
+    service.proposer.update_system_key(MIGRATION_KEY, stop)
     _await_pop_acks(service)
     return name
 
@@ -220,7 +215,7 @@ def _finish(client: Client, argv: Argv) -> Reply:
             raise MismatchError("there were more writes in the meantime, so all keys stay here", 0)
         return done
 
-    client.service.proposer.update_system_key(MIGRATION_KEY, MIGRATION_LEVEL, finish)
+    client.service.proposer.update_system_key(MIGRATION_KEY, finish)
     return OK
 
 
@@ -233,7 +228,7 @@ def _resume_writes(client: Client, argv: Argv) -> Reply:
 def _end_write_pause(service: Service) -> None:
     """Let writes resume after a migration has paused them, unless the migration is finished."""
     service.proposer.update_system_key(
-        MIGRATION_KEY, MIGRATION_LEVEL, lambda old: b"" if _is_write_pause(old) else None
+        MIGRATION_KEY, lambda old: b"" if _is_write_pause(old) else None
     )
 
 
@@ -244,7 +239,5 @@ def _is_write_pause(text: bytes) -> bool:
 
 @handles("HANDOVER RETURN")
 def _undo_migration(client: Client, argv: Argv) -> Reply:
-    client.service.proposer.update_system_key(
-        MIGRATION_KEY, MIGRATION_LEVEL, lambda old: b"" if old else None
-    )
+    client.service.proposer.update_system_key(MIGRATION_KEY, lambda old: b"" if old else None)
     return OK

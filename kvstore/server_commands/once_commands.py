@@ -34,8 +34,7 @@ it has not produced yet, and 2 if the request is blocked, as in BLPOP or by CLIE
 first checks that the node can serve a linearizable read. PROBE LOCAL skips that check.
 
 PROBE STATE appends one of the following words to that reply. A client should stay at the node in
-the first two cases, and move to another in the others. Nodes before version 0.10.0 answer with a
-syntax error.
+the first two cases, and move to another in the others.
 
     SERVING       the node serves, however busy it is
     ELECTING      it has no primary just now, but no other node would be better
@@ -45,7 +44,7 @@ syntax error.
 PROBE and PROXY need no login. Otherwise a revoked password, or the rate limit on failed logins,
 would make a healthy node look dead. That is safe because a token can't be guessed.
 
-PROXY returns a list with these items. Nodes before version 0.13.0 leave out the last two.
+PROXY returns a list with these items. A node of level 11 may leave out the last two.
 
 1. The connection's token.
 2. The value of --max-request-bytes.
@@ -77,7 +76,7 @@ from typing import Final, NamedTuple
 from kvstore.client_state.batch_session import BatchHeader, BatchSessionMode
 from kvstore.client_state.client import Client, local_clients
 from kvstore.commands import registry
-from kvstore.errors import BadRequestError, KVError, NotYetKnownError, TooLargeError
+from kvstore.errors import BadRequestError, KVError, TooLargeError
 from kvstore.persistence.state_machine import write_results
 from kvstore.protocol.arguments import parse_int
 from kvstore.protocol.limits import SESSION_BATCH_ATTEMPTS_MAX
@@ -88,11 +87,10 @@ from kvstore.service.service import Service
 from kvstore.settings.address import Address
 from kvstore.state.entry_payload import NO_ENVELOPE
 from kvstore.state.transactions import Watched
-from kvstore.version import BATCH_SESSIONS_LEVEL
 from raft.status import Availability
 
-# The most request batches that one ONCE FENCE command may cancel. Clients before version 0.14.0
-# cancel all their batches with one command, which is one batch for each connection at most.
+# The most request batches that one ONCE FENCE command may cancel. A proxy of level 11 may cancel
+# all its batches with one command, which is one batch for each connection at most.
 FENCES_MAX: Final = 50_000
 _CLOSED: Final = SimpleString("CLOSED")
 _IDLE: Final = SimpleString("IDLE")
@@ -150,26 +148,10 @@ def _hello(client: Client, argv: Argv) -> int:
     clock, so it is higher than those of sessions that the cluster has forgotten.
     """
     service = client.service
-    _require_batch_sessions(client)
     client.session_mode = client.session_mode or BatchSessionMode(service.scripts.cache.added_count)
     store = service.store
     now_ms = max(service.node.cluster_clock.now_ms(), store.last_stamp_ms)
     return max(now_ms * 10**6, store.sessions.batches.floor) + 1
-
-
-def _require_batch_sessions(client: Client) -> None:
-    """Raise NotYetKnownError unless all members are new enough to support ONCE.
-
-    May also raise a RaftError.
-    """
-    service = client.service
-    if service.store.cluster_level.level < BATCH_SESSIONS_LEVEL:
-        client.require_thread()
-        # A node that has just started may not know yet that all members support ONCE. Catch up with
-        # the log, and check again.
-        service.proposer.catch_up()
-    if (level := service.store.cluster_level.level) < BATCH_SESSIONS_LEVEL:
-        raise NotYetKnownError.at(level, BATCH_SESSIONS_LEVEL)
 
 
 @handles("ONCE FAILWATCH")
@@ -217,7 +199,6 @@ def _fence(client: Client, argv: Argv) -> Reply:
     A proxy sends this for clients that have disconnected, so that their writes can't take effect
     late. It learns from the reply which of them have taken effect already.
     """
-    _require_batch_sessions(client)
     pairs = [*zip(argv[2::2], argv[3::2], strict=True)]
     if len(pairs) > FENCES_MAX:
         raise TooLargeError(f"ONCE FENCE takes {FENCES_MAX} batches at most")
@@ -275,22 +256,17 @@ def _probe(client: Client, argv: Argv) -> Reply:
         client.require_thread()
         forward_to_leader = client.is_readonly or client.is_served_by_any_node
         service.node.read_barrier(forward_to_leader=forward_to_leader)
-    else:
-        _require_batch_sessions(client)
     return [_describe_connection(service, text) for text in argv[3:]] + state
 
 
 def _availability(service: Service) -> Availability:
     """Return this node's state, from which a client decides whether to switch to another node.
 
-    Even a healthy node is UNAVAILABLE if it would only redirect the client to the primary. The same
-    holds while some member is too old for exactly-once retries.
+    Even a healthy node is UNAVAILABLE if it would only redirect the client to the primary.
     """
     found = service.node.internal.availability()
     is_redirecting = not (service.node.is_leader or service.serves_as_secondary)
-    if service.store.cluster_level.level < BATCH_SESSIONS_LEVEL or (
-        is_redirecting and found is Availability.SERVING
-    ):
+    if is_redirecting and found is Availability.SERVING:
         return Availability.UNAVAILABLE
     return found
 

@@ -12,7 +12,7 @@ that it was started with.
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from functools import partial
 
 from kvstore.protocol.arguments import printable
@@ -25,7 +25,6 @@ from kvstore.service.service import Service
 from kvstore.settings.config import BY_REDIS_NAME
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
 from kvstore.state.system_keys import SETTINGS
-from kvstore.version import SETTINGS_LEVEL
 from raft.core.errors import AskAgainError, NoLeaderError
 
 log = logging.getLogger(__name__)
@@ -53,18 +52,15 @@ def start(service: Service) -> None:
         log.info("CONFIG SET has set for all nodes: %s", values)
 
 
-def apply_changes(service: Service, names: Collection[str] = ()) -> None:
-    """Apply the replicated CONFIG SET values that have changed since the last call.
-
-    The settings in ``names`` are applied even if they have not changed.
-    """
+def apply_changes(service: Service) -> None:
+    """Apply the replicated CONFIG SET values that have changed since the last call."""
     config = service.runtime_config
     with config.lock:
         with service.machine.lock:
             cluster_values = _decode(service.store.system_value(SETTINGS) or b"")
         before, config.cluster_values = config.cluster_values, cluster_values
-        for name in sorted({*before, *cluster_values, *names}):
-            if before.get(name) != cluster_values.get(name) or name in names:
+        for name in sorted({*before, *cluster_values}):
+            if before.get(name) != cluster_values.get(name):
                 _apply_value(service, name, cluster_values.get(name))
 
 
@@ -105,8 +101,7 @@ def set_cluster_wide(service: Service, new: Mapping[str, bytes | None]) -> bool:
     """Set validated values on all nodes, and return whether any has changed.
 
     A value of None restores each node's startup value. The call returns once the values apply on
-    this node. Raises NotYetKnownError if some member is too old to replicate settings. May also
-    raise a RaftError.
+    this node. Raises a RaftError.
     """
 
     def changed(text: bytes) -> bytes | None:
@@ -115,9 +110,7 @@ def set_cluster_wide(service: Service, new: Mapping[str, bytes | None]) -> bool:
         return None if new_text == text else new_text
 
     try:
-        is_new = service.proposer.update_system_key(
-            SETTINGS, SETTINGS_LEVEL, changed, forward_to_leader=True
-        )
+        return service.proposer.update_system_key(SETTINGS, changed, forward_to_leader=True)
     except AskAgainError:
         raise
     except NoLeaderError as error:
@@ -125,12 +118,6 @@ def set_cluster_wide(service: Service, new: Mapping[str, bytes | None]) -> bool:
             f"{error.reason or 'no primary is known'}. Nothing was changed: CONFIG SET is for all nodes, so it "
             "needs a majority of them. Bring back the missing nodes, then try again"
         ) from None
-    # Apply the values here even if the replicated values are unchanged, because this node's own
-    # values may differ. While some member was too old to replicate settings, CONFIG SET changed
-    # only the local node.
-    if not is_new:
-        apply_changes(service, new)
-    return is_new
 
 
 def unpersisted_names(service: Service) -> list[str]:

@@ -26,7 +26,6 @@ from kvstore.service.service import Service
 from kvstore.state.entry_payload import NO_ENVELOPE
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import SCRIPT, SCRIPTS_FLUSHED
-from kvstore.version import KILL_LEVEL, LOADED_SCRIPTS_LEVEL
 
 SCRIPTS_NEED_RESP: Final = "scripts need Redis' protocol: use redis-cli"
 
@@ -83,29 +82,16 @@ def decode_worker_reply(reply: Reply) -> bytes:
 def _load(client: Client, argv: Argv) -> Reply:
     """SCRIPT LOAD: compile the script in the worker, then replicate it through the log."""
     service, code = client.service, argv[2]
-    if not _scripts_are_replicated(service):
-        if service.node.is_leader:
-            _compile(client, code)
-        return service.scripts.cache.add_local(code)
     sha = sha_of(code)
     service.proposer.catch_up_for_change()
     if service.scripts.cache.get_replicated(sha) is None:
-        _compile(client, code)
+        # This raises KVError if the script does not compile.
+        decode_worker_reply(run_in_worker(client, [[b"SCRIPT", b"LOAD", code]])[0])
         new = SCRIPT + sha, encode_script(code)
         _update_loaded_scripts(
             service, lambda store: [*_evict_oldest_scripts(store, len(code)), new]
         )
     return sha
-
-
-def _compile(client: Client, code: bytes) -> None:
-    """Raise KVError if the script does not compile."""
-    decode_worker_reply(run_in_worker(client, [[b"SCRIPT", b"LOAD", code]])[0])
-
-
-def _scripts_are_replicated(service: Service) -> bool:
-    """Whether all members are new enough for SCRIPT LOAD to replicate scripts through the log."""
-    return service.store.cluster_level.level >= LOADED_SCRIPTS_LEVEL
 
 
 def _evict_oldest_scripts(store: KeyValueStore, size_bytes: int) -> Iterator[tuple[bytes, bytes]]:
@@ -157,8 +143,6 @@ _EXISTS_QUERY: Final = ClusterQuery("SCRIPTS", _local_eval_scripts_exist, reads=
 def _exists(client: Client, argv: Argv) -> Reply:
     service = client.service
     cache, names = service.scripts.cache, [sha.lower() for sha in argv[2:]]
-    if not _scripts_are_replicated(service):
-        return [int(cache.get_local(sha) is not None) for sha in names]
     service.proposer.catch_up()
     found = {sha for sha in names if cache.get(sha) is not None}
     if unsure := [sha for sha in names if sha not in found]:
@@ -171,9 +155,6 @@ def _exists(client: Client, argv: Argv) -> Reply:
 def _flush(client: Client, argv: Argv) -> Reply:
     check_flush_args("SCRIPT FLUSH only support", argv)
     service = client.service
-    if not _scripts_are_replicated(service):
-        service.scripts.cache.clear()
-        return OK
     service.proposer.catch_up_for_change()
     mark = SCRIPTS_FLUSHED, secrets.token_bytes(8)
     _update_loaded_scripts(
@@ -196,8 +177,7 @@ def check_flush_args(text: str, argv: Argv) -> None:
 def kill(client: Client, argv: Argv) -> Reply:
     """SCRIPT KILL and FUNCTION KILL: stop the script that is running on the primary."""
     service = client.service
-    is_known = service.store.cluster_level.level >= KILL_LEVEL
-    if service.node.is_leader or not (service.serves_as_secondary and is_known):
+    if service.node.is_leader or not service.serves_as_secondary:
         service.scripts.kill(registry.command_name(argv[0]))
         return OK
     return run_in_worker(client, [argv], service.forwarded_scripts.forward)[0]

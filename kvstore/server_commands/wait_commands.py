@@ -17,9 +17,9 @@ The handlers run on the client's thread, like those of
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterator, Sequence, Set
 from functools import partial
-from typing import Any, Final, cast
+from typing import Final
 
 from kvstore.client_state.client import Client
 from kvstore.client_state.client_states import IN_EXEC, WAIT_FAILED, WAIT_TIMED_OUT
@@ -32,7 +32,6 @@ from kvstore.protocol.replies import Argv, Reply
 from kvstore.server_commands.discovery_commands import guaranteed_copies
 from kvstore.server_commands.registration import handles
 from kvstore.service.service import Service
-from kvstore.version import MATCH_INDEXES_LEVEL
 from raft.core.membership import MemberId
 from raft.core.ready import Role
 from raft.status import NodeStatus
@@ -251,20 +250,11 @@ def _query_primary(service: Service, status: NodeStatus) -> dict[MemberId, int]:
 
     The result is empty if there is no primary, or it does not answer.
     """
-    primary = next((each for each in status.members if each.member == status.leader), None)
-    if primary is None:
+    if status.leader is None:
         return {}
-    if primary.program and primary.program.level >= MATCH_INDEXES_LEVEL:
-        answer = service.cluster_queries.query_one(primary.member.member_id, _MATCH_QUERY) or ()
-        pairs = zip(answer[::2], answer[1::2], strict=True)
-        return {member_id.decode(): int(index) for member_id, index in pairs}
-    # The primary is too old for _MATCH_QUERY. Get the match indexes from its reply to CLUSTER.
-    cluster_info = service.query_member(primary.member, "CLUSTER") or {}
-    return {
-        each["member_id"]: each["match_index"]
-        for each in cast("Sequence[Mapping[str, Any]]", cluster_info.get("members") or ())
-        if each["match_index"] is not None and each["link"] in ("", "up")
-    }
+    answer = service.cluster_queries.query_one(status.leader.member_id, _MATCH_QUERY) or ()
+    pairs = zip(answer[::2], answer[1::2], strict=True)
+    return {member_id.decode(): int(index) for member_id, index in pairs}
 
 
 # ---- Which nodes fsync ----

@@ -9,10 +9,10 @@ secret. It is sent only to other nodes. Clients learn just which nodes differ.
 Rule 2: a node reports its own passwords as different if it disagrees with more than half of the
 other nodes that it hears from.
 
-Rule 3: versions before 0.10.0 copied node passwords into the replicated user ``default``. A copy
-keeps a password valid even after the operator removes it from the file, so the primary deletes the
-copies. Deleting a copy must not lock clients out. So the primary first checks that the password is
-configured on every node other than a witness.
+Rule 3: data from below level 11 may have copies of node passwords in the replicated user
+``default``. A copy keeps a password valid even after the operator removes it from the file, so the
+primary deletes the copies. Deleting a copy must not lock clients out. So the primary first checks
+that the password is configured on every node other than a witness.
 
 Rule 4: the primary records in the state whether it has a node password, so that backups tell.
 
@@ -37,7 +37,7 @@ from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.system_keys import HAS_NODE_PASSWORD, OLD_DEFAULT_USER, USER
 from kvstore.text.progress_reports import pluralize
-from kvstore.version import PASSWORD_RECORD_LEVEL, PASSWORD_SOURCES_LEVEL
+from kvstore.version import PASSWORD_RECORD_LEVEL
 from raft.core.errors import RaftError
 from raft.core.membership import Member, MemberId
 
@@ -68,8 +68,8 @@ class PasswordChecks:
     def check(self) -> None:
         """Compare password fingerprints with the other nodes, and set or clear the alarms.
 
-        Old versions copied a node's configured passwords into the replicated user ``default``. If
-        all nodes have the same passwords, the primary also deletes those copies.
+        If all nodes have the same passwords, the primary also deletes their copies from the
+        replicated user ``default`` (rule 3).
         """
         service, me = self._service, self._node.identity.member_id
         hashes = service.access.node_hashes
@@ -101,13 +101,13 @@ class PasswordChecks:
     def _record_password(self) -> None:
         """On the primary, update HAS_NODE_PASSWORD if the node's settings have changed."""
         service = self._service
+        if service.store.cluster_level.level < PASSWORD_RECORD_LEVEL:
+            return
         wanted = b"yes" if service.settings.has_password else b""
         is_current = (service.store.system_value(HAS_NODE_PASSWORD) or b"") == wanted
         if self._node.is_leader and not (is_current or service.settings.witness):
-            with suppress(KVError, RaftError):  # The level may be too low. The next check retries.
-                service.proposer.update_system_key(
-                    HAS_NODE_PASSWORD, PASSWORD_RECORD_LEVEL, lambda _: wanted
-                )
+            with suppress(KVError, RaftError):  # the next check tries again
+                service.proposer.update_system_key(HAS_NODE_PASSWORD, lambda _: wanted)
 
     def _send(self, others: Sequence[Member], fingerprint: bytes) -> None:
         now_s = self._service.clock.now_s()
@@ -118,20 +118,17 @@ class PasswordChecks:
             # Send to each member separately. ``peers.broadcast`` skips the witness, which must
             # compare its passwords too.
             for each in others:
-                self._node.peers.send(each.member_id, message, level=PASSWORD_SOURCES_LEVEL)
+                self._node.peers.send(each.member_id, message)
 
     def _remove_copies(self, hashes: Collection[str]) -> None:
         """Remove this node's configured passwords from the replicated user ``default``.
 
-        Versions before 0.10.0 copied them there. Does nothing until all nodes are upgraded, because
-        an older node could copy them again. Raises KVError or a RaftError.
+        Raises KVError or a RaftError.
         """
-        store = self._service.store
-        copies = suspects(store) & {*hashes}
-        if copies and store.cluster_level.level >= PASSWORD_SOURCES_LEVEL:
+        if copies := suspects(self._service.store) & {*hashes}:
             for key in (USER + DEFAULT_USER.encode(), OLD_DEFAULT_USER):
                 self._service.proposer.update_system_key(
-                    key, PASSWORD_SOURCES_LEVEL, partial(without_hashes, hashes=copies)
+                    key, partial(without_hashes, hashes=copies)
                 )
             log.warning(
                 "removed the copies of the nodes' own passwords from the user default count=%d: these "
@@ -142,7 +139,7 @@ class PasswordChecks:
     def _copies_alarm(self) -> str:
         count = len(suspects(self._service.store))
         text = (
-            f"the user default has {pluralize(count, 'stored password')} that a version before 0.10.0 "
+            f"the user default has {pluralize(count, 'stored password')} that an earlier release "
             "may have copied from a file, and no change of that file revokes a copy"
         )
         return text if count else ""

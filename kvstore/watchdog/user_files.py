@@ -22,9 +22,9 @@ password. These lines are early lines:
   could log in otherwise.
 - The line of ``default``, if that user has no password left and no administrator can log in.
 
-Rule 4: an upgrade never leaves a node without a password. Versions before 0.10.0 read the lines
-only at the first start, so an operator may have deleted the line of ``default`` as unneeded. If
-applying that deletion would remove the last password, the deletion is only reported.
+Rule 4: an upgrade never leaves a node without a password. Data from below level 11 has the lines as
+they were at the first start, so an operator may have deleted the line of ``default`` as unneeded.
+If applying that deletion would remove the last password, the deletion is only reported.
 
 ``kvstore/access/file_users.py`` finds the changes. ``check`` runs on the thread ``watchdog``, and
 the work at the start on the thread ``main``.
@@ -53,7 +53,7 @@ from kvstore.protocol.arguments import decode_arg, encode_arg, printable
 from kvstore.service.service import Service
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.system_keys import FILE_USER, OLD_DEFAULT_USER, PEER_AUTH_REQUIRED, USER
-from kvstore.version import PASSWORD_SOURCES_LEVEL, USERS_LEVEL
+from kvstore.version import PASSWORD_SOURCES_LEVEL
 from raft.core.errors import RaftError
 from raft.status import AlarmKind
 from raft.util.text_file import FILE_BYTES_MAX
@@ -77,6 +77,7 @@ class UserFiles:
         # standalone node does. Once other nodes have joined, it just reports the changes, even if
         # it is still configured as standalone.
         self._applies = settings.redis.is_single_node and len(service.node.membership.members) <= 1
+        # Whether the state is from below level 11, and so has no records of the applied lines.
         self._is_upgrade = store.cluster_level.level < PASSWORD_SOURCES_LEVEL
         # An empty state has only the user ``default``, who needs no password. A client that
         # connected now would stay logged in after the real users arrive. So if the state is empty
@@ -111,7 +112,7 @@ class UserFiles:
             self._applies = False
         is_due = self._must_wait and self._applies
         if is_due and service.store.cluster_level.level < PASSWORD_SOURCES_LEVEL:
-            # Applying the ACL file needs a higher cluster level, so normally wait until the level
+            # Applying the ACL file needs cluster level 11, so normally wait until the level
             # has risen. But raising the level takes a write, and the wait could be endless while
             # writes are refused (on a full disk, say). In that case, start anyway if the file has
             # no edits to apply, so that reads are served.
@@ -146,8 +147,7 @@ class UserFiles:
             if self._is_doubtful(each) and not each.has_effect(()):
                 self._write(FILE_USER, each.name, HELD + _text(each.line))
                 continue
-            level = each.result.level if each.result else USERS_LEVEL
-            if self._write(USER, each.name, _text(each.result), level):
+            if self._write(USER, each.name, _text(each.result)):
                 what = "its line was removed" if each.line is None else "its line has changed"
                 log.warning("user changed user=%s: %s", _shown(each), what)
             self._write(FILE_USER, each.name, _text(each.line))
@@ -155,15 +155,15 @@ class UserFiles:
     def _is_doubtful(self, change: LineChange) -> bool:
         """Whether an edit of the ACL file may be unintended, and should be reported, not applied.
 
-        Versions before 0.10.0 read the file only at the first start, so the file may be long out of
-        date at an upgrade. Once an edit has been held back, later starts hold it back too.
+        Data from below level 11 has the file as it was at the first start, so the file may be long
+        out of date at an upgrade. Once an edit has been held back, later starts hold it back too.
         """
         service = self._service
         if change.line is not None:
             has_lost_records = self._is_upgrade and service.store.system_value(OLD_DEFAULT_USER)
             return change.is_held or bool(has_lost_records and change.may_undo_a_command)
         # The user's line was removed from the ACL file. If the user is ``default``, applying the
-        # removal may leave the node without any password. An upgrade from a version before 0.10.0
+        # removal may leave the node without any password. An upgrade from below level 11
         # must not do that, so such a removal is only reported.
         if change.name == DEFAULT_USER:
             would_open = change.result is None and not service.access.node_hashes
@@ -307,7 +307,7 @@ class UserFiles:
     def _changes(self, lines: Sequence[User]) -> list[LineChange]:
         return line_changes(self._service.store, lines, self._recorded_names())
 
-    def _write(self, prefix: bytes, name: str, text: bytes, level: int = USERS_LEVEL) -> bool:
+    def _write(self, prefix: bytes, name: str, text: bytes) -> bool:
         """Store ``text`` for the user ``name`` in the replicated state. True if it changed.
 
         With the ``prefix`` USER, ``text`` is the user's ACL rules. With FILE_USER, it is a copy of
@@ -315,7 +315,6 @@ class UserFiles:
         """
         return self._service.proposer.update_system_key(
             prefix + encode_arg(name),
-            level,
             lambda old: None if old == text else text,
             forward_to_leader=True,
         )

@@ -46,7 +46,6 @@ from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED
 from kvstore.settings.passwords import PasswordFileError
 from kvstore.state.system_keys import PEER_AUTH_REQUIRED
 from kvstore.text import manual_links
-from kvstore.version import DATABASES_LEVEL
 from kvstore.watchdog.dependency_checks import DependencyChecks
 from kvstore.watchdog.loading_peers import LoadingPeers
 from kvstore.watchdog.password_checks import PasswordChecks
@@ -140,18 +139,13 @@ class HealthChecks:
             self._check_membership(me)
 
     def _check_databases(self) -> None:
-        """Raise the number of databases to --databases, once the cluster level allows it."""
+        """Raise the number of databases to --databases."""
         if not self._node.has_leader or self._service.is_starting or self._settings.witness:
             return
         wanted, count = self._settings.databases, self._service.store.databases.count
         message = ""
         if wanted < count:
             message = f"the cluster keeps its {count} databases: --databases {wanted} can't lower their number"
-        elif wanted > count and self._service.store.cluster_level.level < DATABASES_LEVEL:
-            message = (
-                f"--databases {wanted} takes effect once every node runs version 0.6.0 or later. Until "
-                f"then there are {count} databases"
-            )
         elif wanted > count:
             with suppress(KVError, RaftError):  # the next check tries again
                 self._service.proposer.add_databases(wanted)

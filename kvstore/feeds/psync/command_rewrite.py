@@ -276,6 +276,8 @@ def _field_expiry_commands(
     The list is empty if none of them has an expiry.
     """
     value, context = keys.peek(key), keys.context
+    # The stream of a log from below level 8 has no field expiries. A node that replays such a log
+    # must produce the same bytes, or its offsets would differ from those of the other nodes.
     if context.level < FIELD_EXPIRY_LEVEL or not next_field_expiries(value):
         return []
     fields = ExpiringFields(keys.blocks, context, *keys.parts(key, EXPIRING_HASH))

@@ -37,7 +37,6 @@ from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import NO_ENVELOPE, Write
 from kvstore.state.replica_stream import REPLICA_STREAM, ReplicaStream, StreamOffsetChecksum
 from kvstore.state.system_keys import LIBRARIES
-from kvstore.version import REPLICAS_LEVEL
 from raft.core.errors import RaftError
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
@@ -244,9 +243,6 @@ class ReplicaServer:
             self._node.read_barrier(forward_to_leader=True)
             if reason := self._node.halt_reason:
                 raise FullSyncError(reason)
-            if (level := self._machine.store.cluster_level.level) < REPLICAS_LEVEL:
-                text = f"the members have agreed on level {level}: upgrade all nodes first"
-                raise FullSyncError(text)
             stream = self.stream
             if stream is not None and not stream.is_invalid:
                 return stream

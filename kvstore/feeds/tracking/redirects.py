@@ -27,7 +27,6 @@ from kvstore.feeds.tracking.invalidation_messages import (
     encode_invalidations,
 )
 from kvstore.state.entry_payload import decode_argvs, encode_argvs, encode_payload
-from kvstore.version import CLUSTER_QUERIES_LEVEL
 from raft.core.limits import APPEND_BYTES_MAX
 from raft.core.membership import MemberId
 from raft.node import RaftNode
@@ -229,9 +228,7 @@ class Redirects:
             self._on_target_lost(self._lost.popleft())
 
     def _send(self, member_id: MemberId, *args: bytes) -> bool:
-        return self._node.peers.send(
-            member_id, encode_payload(0, args), level=CLUSTER_QUERIES_LEVEL
-        )
+        return self._node.peers.send(member_id, encode_payload(0, args))
 
     def _end_redirections(self, names: Iterable[bytes]) -> None:
         for name in names:

@@ -49,8 +49,6 @@ class Summary(TypedDict):
 
     node: NodeSummary
     window_s: float
-    # Only nodes of version 0.8.0 read this field. It is sent for their sake.
-    is_disk_stuck: bool
     # For each command: (name, number of calls, total seconds).
     commands: list[tuple[str, int, float]]
     # For each busy client: (host, name, user, number of requests, ip:port of its busiest
@@ -123,7 +121,6 @@ def _summarize(service: Service) -> Summary:
             memory_bytes_max=service.memory.bytes_max,
         ),
         window_s=now_s - intervals[0].began_s,
-        is_disk_stuck=service.node.internal.is_disk_stuck,
         commands=[(name, calls[name], busy_s.get(name, 0.0)) for name in {*calls, *busy_s}],
         clients=_busiest_clients(samples),
         keys=_hottest_keys(samples),
