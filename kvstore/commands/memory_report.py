@@ -195,11 +195,7 @@ class _Scan:
             page = self._ask([b"MEMORY", b"SCAN", b"%d" % database, b"%d" % cursor, *options])
             for group in page["groups"]:
                 tally.add_group(group)
-            self._add_largest(
-                # A node of version 0.8.0 sends no "length", so default it to None.
-                {"database": database, **key, "length": key.get("length")}
-                for key in page["largest_keys"]
-            )
+            self._add_largest({"database": database, **key} for key in page["largest_keys"])
             cursor, count = page["cursor"], round(tally.types.total.keys)
             self.examined_count = before + count
             self._on_page(self.examined_count)

@@ -262,11 +262,12 @@ def _probe(client: Client, argv: Argv) -> Reply:
 def _availability(service: Service) -> Availability:
     """Return this node's state, from which a client decides whether to switch to another node.
 
-    Even a healthy node is UNAVAILABLE if it would only redirect the client to the primary.
+    Even a healthy node is UNAVAILABLE if it would only redirect the client to the primary. A witness
+    always is, because it has no data.
     """
     found = service.node.internal.availability()
     is_redirecting = not (service.node.is_leader or service.serves_as_secondary)
-    if is_redirecting and found is Availability.SERVING:
+    if service.settings.witness or (is_redirecting and found is Availability.SERVING):
         return Availability.UNAVAILABLE
     return found
 

@@ -14,7 +14,7 @@ from typing import Final, Literal
 from kvstore.commands.registry import lookup
 from kvstore.data.dump import RESTORE_COMMANDS, without_keydb_stamp
 from kvstore.data.keys import PURGED_FIELDS_MAX
-from kvstore.errors import BusyError, KVError, NotYetKnownError
+from kvstore.errors import BusyError, KVError
 from kvstore.memory.memory_limit import MemoryLimit
 from kvstore.persistence.state_machine import StoreMachine, write_results
 from kvstore.protocol.arguments import DATABASES
@@ -38,7 +38,7 @@ from kvstore.state.entry_payload import (
 )
 from kvstore.state.internal_entries import PURGE_KEYS_MAX, due_payloads
 from kvstore.state.system_keys import DATABASE_COUNT
-from kvstore.version import ACL_REVISION_LEVEL, DATABASES_LEVEL, ENTRY_USER_LEVEL
+from kvstore.version import ACL_REVISION_LEVEL, ENTRY_USER_LEVEL
 from raft.core.errors import OutdatedError, RaftError
 from raft.core.membership import MemberId
 from raft.internal import CommitProgress
@@ -320,7 +320,6 @@ class Proposer:
     def update_system_key(
         self,
         name: bytes,
-        level: int,
         change: Callable[[bytes], bytes | None],
         *,
         forward_to_leader: bool | None = None,
@@ -333,7 +332,6 @@ class Proposer:
 
         Raises:
 
-        - NotYetKnownError unless all members support feature version ``level``.
         - BusyError after CONFLICTS_MAX concurrent updates.
         - KVError if the calling client has just lost the permission for its command.
         """
@@ -341,10 +339,7 @@ class Proposer:
             self.catch_up_for_change(forward_to_leader)
             with self._machine.lock:
                 store = self._machine.store
-                present = store.cluster_level.level
                 version, text = store.system_version(name), store.system_value(name)
-            if present < level:
-                raise NotYetKnownError.at(present, level)
             new = change(text or b"")
             if new is None:
                 return False
@@ -360,7 +355,6 @@ class Proposer:
         if wanted > self._machine.store.databases.count:
             self.update_system_key(
                 DATABASE_COUNT,
-                DATABASES_LEVEL,
                 lambda text: b"%d" % wanted if wanted > int(text or DATABASES) else None,
             )
 

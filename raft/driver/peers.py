@@ -118,7 +118,7 @@ class Peers:
             if each not in left_out and not self._links.seems_dead(each)
         }
 
-    def send(self, member_id: MemberId, data: bytes, *, level: int) -> bool:
+    def send(self, member_id: MemberId, data: bytes, *, level: int = 0) -> bool:
         """Send an application message to one node. The message may be lost.
 
         ``level`` is the lowest application version (``PeerVersion.level``) that understands the

@@ -289,7 +289,7 @@ def test_acl_log_shows_whether_a_denied_command_was_in_a_transaction(server: TCP
 def test_subscriber_that_loses_its_permission_is_disconnected(
     server: TCPServer, request_: str, rule: str
 ) -> None:
-    """A change that keeps the needed permissions leaves the subscription open."""
+    """It still gets messages after a change that keeps its permissions, but none after the loss."""
 
     def publish(message: str) -> None:
         client(server).publish("news", message)
@@ -967,8 +967,8 @@ def test_diagnostic_commands_reveal_a_key_name_only_to_users_who_may_read_the_ke
     assert named == [is_named, is_named, is_named and (key == "secret" or "%R~*" in rules)]
 
 
-def test_acl_rules_for_new_commands_are_marked_as_unsupported_by_older_releases() -> None:
-    """Version 0.9.0 (level 10) knows 521 names, and would drop a selector that has any other."""
+def test_level_11_knows_every_name_that_it_may_find_in_an_acl_rule() -> None:
+    """Level 11 knows 524 names, and would drop a selector that has any other."""
     levels = [level_of_rule(f"+{name}") for name in command_rules._COVERED]
 
-    assert sum(level <= 10 for level in levels) == 521, "add the new name to _TARGET_LEVELS"
+    assert sum(level <= 11 for level in levels) == 524, "level_of_rule must know the new name"

@@ -1,4 +1,4 @@
-"""Credentials in a cluster: passwords that differ, an edited ``--acl-file``, and upgrades."""
+"""Credentials in a cluster: passwords that differ, and an edited ``--acl-file``."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import pytest
 
 from kvstore.access.users import hash_password
 from kvstore.errors import KVError
-from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.protocol.replies import OK
 from kvstore.text.progress_reports import silent
 from tests.support.processes.cluster import (
@@ -20,7 +19,6 @@ from tests.support.processes.cluster import (
     Process,
     eventually,
 )
-from tests.support.processes.older_server import older_program
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
@@ -163,33 +161,3 @@ def test_health_check_warns_while_the_acl_file_differs_from_the_stored_users(
         await_problems(cluster, "", "ACL_FILE", "line 1: word 4: not an ACL rule")
         path.unlink()
         await_problems(cluster, "", "ACL_FILE", None)
-
-
-@pytest.mark.exhaustive
-def test_leaked_password_can_be_revoked_during_a_rolling_upgrade(
-    tmp_path: Path,
-) -> None:
-    path = tmp_path / "password"
-    path.write_text("kept\nleaked\n")
-    released = older_program(tmp_path, "0.9.0")
-    with Cluster(*SHORT_TIMERS, f"--password-file={path}", server_script=released) as cluster:
-        assert ask(cluster, "node2", "kept", "ACL SETUSER default -flushall") == OK
-        cluster.run_program(SERVER_SCRIPT)
-        cluster.manager.restart_one("node1", silent)
-        path.write_text("kept\n")
-        await_problems(cluster, "kept", "PASSWORD_COPIED", "2 stored passwords")
-
-        def is_refused(password: str) -> bool:
-            replies = [ask(cluster, node, password, "GET k") for node in cluster.node_ids]
-            return all("WRONGPASS" in getattr(each, "resp_code", "") for each in replies)
-
-        assert ask(cluster, "node1", "kept", "ACL SETUSER default resetpass") == OK
-        eventually(lambda: is_refused("leaked"), "no node takes the copy")
-        # node2 still runs 0.9.0, so its edit stores the configured password again.
-        assert ask(cluster, "node2", "kept", "ACL SETUSER default -keys") == OK
-        await_problems(cluster, "kept", "PASSWORD_COPIED", "stored password")
-
-        cluster.manager.restart(silent)
-        await_problems(cluster, "kept", "PASSWORD_COPIED", None)
-        path.write_text("new\n")
-        eventually(lambda: is_refused("kept"), "the file's password ends with its line")

@@ -209,7 +209,7 @@ def test_password_stops_working_once_it_is_removed_from_where_it_was_set(
     ids=str,
 )
 @simulated
-def test_upgrade_removes_configured_passwords_that_version_0_9_0_stored_in_the_data(
+def test_upgrade_removes_configured_passwords_that_level_10_stored_in_the_data(
     node: Node, released: str, cell: Cell
 ) -> None:
     node.release = released
@@ -227,7 +227,7 @@ RESET = " ".join(cure_command(Code.PASSWORD_COPIED, "ACL SETUSER default resetpa
 @provokes(Code.PASSWORD_COPIED)
 @pytest.mark.parametrize("cure", sample([RESET, "ACL SETUSER default >old"], every=2, offset=1))
 @simulated
-def test_node_keeps_warning_about_a_password_left_over_from_version_0_9_0(
+def test_node_keeps_warning_about_a_password_left_over_from_level_10(
     node: Node, released: str, cure: str
 ) -> None:
     node.release = released

@@ -438,5 +438,5 @@ def test_denying_a_command_of_redis_denies_our_own_equivalent(theirs: str, reque
     assert allows(f"+{ours}")
     assert allows(f"+@all -{theirs} +{ours}")
     assert allows(f"+@all -{theirs} +{theirs}")
-    # An older node needs both denials.
+    # A node of level 11 needs both denials.
     assert user(f"+@all -{theirs} -{ours}").command_rules == ("+@all", f"-{theirs}", f"-{ours}")

@@ -259,7 +259,7 @@ def test_node_resumes_deleting_old_backups_if_the_data_has_grown(node):
 
 
 def test_crash_while_deleting_old_backups_does_not_block_a_later_larger_backup(node, either_disk):
-    """Such a crash leaves an empty ``.displaced`` marker file, and so does version 0.12.0."""
+    """Such a crash leaves an empty ``.displaced`` marker file. Its old format is empty too."""
     old = [node.back_up() for _ in range(4)]
     (node.folder / "kv-old.displaced").touch()
     node.assert_refused(0.5)

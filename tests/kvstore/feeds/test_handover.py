@@ -148,7 +148,7 @@ def test_node_answers_a_shutdown_notice_with_its_count_of_published_messages(
 ):
     dial("PUBLISH a x", "PUBLISH a x")
     sent = []
-    monkeypatch.setattr(node.peers, "broadcast", lambda data, level: sent.append(data))
+    monkeypatch.setattr(node.peers, "broadcast", sent.append)
 
     for member_id in b"p", b"q":
         from_peer(MARKER_MESSAGE, b"stop", member_id, member_id, b"0", b"0")

@@ -134,20 +134,6 @@ def test_memory_report_shows_the_length_of_each_large_collection(admin: Any, cou
     assert lengths == collections | {"empty": 0, "string": None}
 
 
-def test_memory_report_works_with_an_older_node_that_omits_value_lengths(admin: Any) -> None:
-    admin.rpush("list", "a")
-
-    def ask(argv: Argv) -> Any:
-        reply = json.loads(admin.execute_command(*argv))
-        for row in reply.get("largest_keys", ()):
-            del row["length"]
-        return reply
-
-    report = build_report(ask, lambda *_: None, lambda: 0, scans_all=True)
-
-    assert report["largest_keys"][0]["length"] is None
-
-
 def test_sampled_memory_report_comes_close_to_a_full_scan(filled: Any) -> None:
     exact, report = report_of(filled, scans_all=True), report_of(filled)
 

@@ -71,7 +71,7 @@ def test_waitaof_at_any_node_counts_the_disks_that_have_the_write(trio: Cluster)
 
 @pytest.mark.cluster
 @pytest.mark.proof
-@pytest.mark.parametrize("release", ["", pytest.param("0.9.0", marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("release", ["", pytest.param("0.10.0", marks=pytest.mark.exhaustive)])
 def test_wait_command_on_a_follower_works_while_the_leader_is_at_maxclients(
     tmp_path: Path, release: str
 ) -> None:

@@ -76,8 +76,7 @@ class Replication:
     def _link(self, server: SimServer) -> Link:
         """Return a random state of a link.
 
-        A link that is down also simulates a late sender thread. A permanent backlog simulates an
-        old version that never pipelines.
+        A link that is down also simulates a late sender thread.
         """
         cluster = self._cluster
         has_backlog = cluster.chance(cluster.habits.backlogs)

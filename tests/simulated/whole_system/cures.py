@@ -175,12 +175,9 @@ class Operator:
         is_refusing = any(each["code"] == "DISK_FULL" for each in self._problems)
         if is_refusing or not self._call("KEYS", f"{FLOOD_PREFIX}*"):
             return
-        self._double_disks([each for each in self._cluster.nodes if each.name in problem["nodes"]])
-
-    def _double_disks(self, nodes: list[Node]) -> None:
-        """Double these nodes' disks, each at most once in a recovery."""
-        for node in nodes:
-            if node not in self._enlarged:
+        for node in self._cluster.nodes:
+            # Each disk is doubled at most once in a recovery.
+            if node.name in problem["nodes"] and node not in self._enlarged:
                 self._enlarged.add(node)
                 self._act(f"doubles the disk of {node}")
                 node.disk.resize(2 * node.disk.size_bytes)

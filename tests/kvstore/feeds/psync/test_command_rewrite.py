@@ -138,10 +138,10 @@ def test_dump_payload_in_a_newer_format_is_rewritten_for_redis_7_replicas() -> N
 
 
 @pytest.mark.parametrize("level", [7, 8])
-def test_hash_field_expiry_reaches_redis_replicas_only_after_the_cluster_is_upgraded(
+def test_hash_field_expiry_reaches_redis_replicas_only_from_level_8_on(
     level: int,
 ) -> None:
-    """Until then, the stream must have the same bytes as on members of version 0.6.0."""
+    """The replay of an older log must give the same stream offsets as its first application did."""
     store = KeyValueStore()
     write_lines(store, f"LEVEL {level} test", "CLOCK 5000", "HSET h f 1 g 2")
     heard = RecordedEffects(store)

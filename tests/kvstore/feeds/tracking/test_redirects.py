@@ -62,7 +62,7 @@ class Wire:
         lock = threading.Lock()
         return Redirects(node, clients.get, self.lost.append, lock=lock)
 
-    def _send(self, to: str, notice: bytes, *, level: int) -> bool:
+    def _send(self, to: str, notice: bytes) -> bool:
         if self.is_up:
             self.sent.append((to, notice))
         return self.is_up
