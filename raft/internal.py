@@ -195,11 +195,6 @@ class InternalApi:
         return self._driver.tracker.disk_space_alarm
 
     @property
-    def is_disk_stuck(self) -> bool:
-        """Whether disk writes hang or fail. The node then can't acknowledge entries or vote."""
-        return self._driver.disk_health.is_stuck
-
-    @property
     def sync_s(self) -> float:
         """The duration of the last small write to the log, with its sync."""
         return self._driver.disk_health.sync_s

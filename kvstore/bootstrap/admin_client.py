@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvstore.bootstrap.bootstrap_answers import Silence
-from kvstore.errors import AccessError
+from kvstore.errors import AccessError, BusyError
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from kvstore.protocol.line_client import LineClient
 from kvstore.settings.address import Address

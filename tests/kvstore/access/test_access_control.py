@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -42,6 +43,7 @@ from kvstore.settings.config import RedisOptions
 from kvstore.settings.passwords import PasswordFileError
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.system_keys import USER
+from kvstore.version import PROGRAM
 from raft.requests.pending import PendingRequest
 from raft.transport.tls import Certificates
 from raft.util.clock import Clock
@@ -244,6 +246,19 @@ def test_user_that_deletes_itself_gets_the_reply_before_being_disconnected(
     client.send_lines("AUTH ann pw", "ACL DELUSER ann", "PING")
     client.expect("+OK :1")
     assert client.file.read() == b""
+
+
+@pytest.mark.parametrize("rules", ["+@all -getdel", "+getdel|key", "(+get +getdel)"])
+def test_acl_rule_is_refused_until_all_members_know_its_command(
+    server: TCPServer, monkeypatch: pytest.MonkeyPatch, rules: str
+) -> None:
+    """A node of the level before would ignore the rule, or the whole selector that contains it."""
+    newer = SimpleNamespace(level=PROGRAM.level + 1)
+    monkeypatch.setattr(command_rules, "registry", SimpleNamespace(COMMANDS={"GETDEL": newer}))
+
+    with pytest.raises(redis.ResponseError, match="not all members know"):
+        acl(server, "SETUSER", "ann", *rules.split())
+    acl(server, "SETUSER", "bob", "alldbs", "+get", "+json.get", "+@search", "~a")
 
 
 def test_acl_rules_are_parsed_outside_the_global_login_lock(
