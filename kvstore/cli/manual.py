@@ -6,13 +6,12 @@ In a source checkout, the pages are read where they are. For an installed packag
 
 from __future__ import annotations
 
-import math
 import pydoc
 import re
 import shutil
 import sys
-from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from functools import cache
 from itertools import pairwise
@@ -22,7 +21,7 @@ from typing import Final
 
 from kvstore.cli.manual_codes import explain_alert, explain_problem
 from kvstore.cli.manual_files import manual_files
-from kvstore.cli.manual_vocabulary import query_terms, significant_stems, stems, tokens
+from kvstore.cli.manual_vocabulary import TextIndex, query_terms, significant_words, tokens
 from kvstore.client.terminal_output import print_text
 from kvstore.text.manual_links import CLUSTER, MANUAL_ROOT
 from kvstore.text.progress_reports import ManagerError
@@ -44,8 +43,9 @@ _COMMENT: Final = re.compile(r"^<!-- .* -->$\n?", re.MULTILINE)
 # still name the old page.
 _MOVED: Final = re.compile(r"This page has moved to \[.+\]\((\S+)\)\.\s*")
 _SECONDARY_WEIGHT: Final = 0.3
-_HEADING_WEIGHT: Final = 1.5
-_PHRASE_WEIGHT: Final = 0.6
+_HEADING_WEIGHT: Final = 1.4
+_HEADING_WORD_PENALTY: Final = 0.045
+_PHRASE_WEIGHT: Final = 0.3
 _SYNONYM_WEIGHT: Final = 0.9
 # Maps the number of each merged or superseded ADR to that of its successor, because pages of
 # released versions still link to the old numbers.
@@ -151,12 +151,16 @@ def _best_of_each_meaning(found: Sequence[Section], query: str) -> list[Section]
 
     A query such as "sessions" or "cache" has several meanings, and the best match may have the
     wrong one. So sections of other pages are shown too, if their heading has every significant word
-    of the query.
+    of the query. There, a section is preferred to its own subsection.
     """
     by_page = {found[0].page: found[0]}
-    for section in found:
-        if not _is_secondary(section) and significant_stems(query) <= {*stems(section.heading)}:
-            by_page.setdefault(section.page, section)
+    with closing(TextIndex(section.heading for section in found)) as headings:
+        matches = [headings.score(word) for word in significant_words(query)]
+    for at, section in enumerate(found):
+        if not _is_secondary(section) and all(at in match for match in matches):
+            shown = by_page.setdefault(section.page, section)
+            if shown is not found[0] and shown.text in section.with_subsections:
+                by_page[section.page] = section
     return [*by_page.values()][:SHOWN_SECTIONS_MAX]
 
 
@@ -232,56 +236,56 @@ def search(query: str, page_names: Sequence[str]) -> list[Section]:
     BM25. A section scores higher if a word is in its heading (especially a short heading), if it
     has more of the query's words, and if its heading is phrased like the query.
     """
-    query_tokens, terms = tokens(query), query_terms(query)
     candidates = [section for page in page_names for section in sections(page)]
-    texts = {each: _count_stems(each.text) for each in candidates}
-    headings = {each: significant_stems(each.heading) for each in candidates}
-    mean_length = sum(text.total() for text in texts.values()) / len(texts)
-    rarity = {
-        stem: math.log(1 + len(texts) / (1 + sum(stem in text for text in texts.values())))
-        for stem in set(terms).union(*terms.values())
-    }
-
-    def score(section: Section, stem: str) -> float:
-        count = texts[section][stem]
-        saturation = 0.6 + 0.6 * texts[section].total() / mean_length
-        heading = headings[section]
-        in_heading = _HEADING_WEIGHT * (stem in heading) / (0.85 + 0.05 * len(heading))
-        return rarity[stem] * (count / (count + saturation) + in_heading)
-
-    def rank(section: Section) -> tuple[bool, bool, float]:
-        scores = [
-            max([score(section, typed), *(_SYNONYM_WEIGHT * score(section, s) for s in synonyms)])
-            for typed, synonyms in terms.items()
+    words = tokens(query)
+    # Leave out the targets of links. A target repeats the heading of another section, and that
+    # section is the better match.
+    plain = (re.sub(r"\]\(\S+?\)", "", _strip_markup(each.text)) for each in candidates)
+    with (
+        closing(TextIndex(plain)) as texts,
+        closing(TextIndex(each.heading for each in candidates)) as headings,
+    ):
+        terms = [
+            _score_term(word, synonyms, candidates, texts, headings)
+            for word, synonyms in query_terms(query).items()
         ]
-        is_named = tokens(section.heading) == query_tokens
+        # Stopwords count here, because they distinguish "how many nodes" from "a node is dead".
+        pairs = [headings.score(" ".join(pair)) for pair in pairwise(words)]
+
+    def rank(at: int) -> tuple[bool, bool, float]:
+        section, scores = candidates[at], [term[at] for term in terms if at in term]
+        is_named = tokens(section.heading) == words
         is_named &= len(page_names) == 1 or not _is_secondary(section)
-        points = sum(scores) * sum(map(bool, scores))
-        points *= 1 + _PHRASE_WEIGHT * _measure_phrase_overlap(query, section.heading)
+        points = sum(scores) * len(scores)
+        points *= 1 + _PHRASE_WEIGHT * sum(at in pair for pair in pairs) / max(len(pairs), 1)
         points *= _SECONDARY_WEIGHT if _is_secondary(section) else 1
         # When only one page is searched, all exact matches of a heading get the same score. That
         # keeps them in page order, which in the changelog is newest first.
         is_tied = is_named and len(page_names) == 1
         return is_named, not section.page.startswith("adr/"), 0 if is_tied else points
 
-    matching = (section for section in candidates if rarity.keys() & texts[section].keys())
-    return sorted(matching, key=rank, reverse=True)
+    matching = sorted({at for term in terms for at in term})
+    return [candidates[at] for at in sorted(matching, key=rank, reverse=True)]
 
 
-@cache
-def _count_stems(text: str) -> Counter[str]:
-    # Don't count the targets of links. A target repeats the heading of another section, and that
-    # section is the better match.
-    return Counter(stems(re.sub(r"\]\(\S+?\)", "", _strip_markup(text))))
-
-
-def _measure_phrase_overlap(query: str, heading: str) -> float:
-    """Return the fraction of the query's adjacent word pairs that also occur in the heading.
-
-    Stopwords are included here, because they distinguish "how many nodes" from "a node is dead".
-    """
-    pairs = {*pairwise(stems(query))}
-    return len(pairs.intersection(pairwise(stems(heading)))) / max(len(pairs), 1)
+def _score_term(
+    word: str,
+    synonyms: set[str],
+    candidates: Sequence[Section],
+    texts: TextIndex,
+    headings: TextIndex,
+) -> dict[int, float]:
+    """Map the position of each section that has the word or a synonym to its best score."""
+    best: dict[int, float] = {}
+    for phrase, weight in (dict.fromkeys(synonyms, _SYNONYM_WEIGHT) | {word: 1}).items():
+        scores = texts.score(phrase)
+        # BM25 gives almost 0 for a word that most sections have, but in a heading it still counts.
+        bonus = _HEADING_WEIGHT * (1 + max(scores.values(), default=0))
+        for at in headings.score(phrase):
+            length = sum(not each.isdigit() for each in significant_words(candidates[at].heading))
+            scores[at] = scores.get(at, 0) + bonus / (1 + _HEADING_WORD_PENALTY * length)
+        best |= {at: max(best.get(at, 0), weight * score) for at, score in scores.items()}
+    return best
 
 
 def _is_secondary(section: Section) -> bool:

@@ -1,9 +1,11 @@
-"""The vocabulary of the manual's search: word stems, stopwords and synonyms."""
+"""The vocabulary of the manual's search: stopwords, synonyms, and the full-text index."""
 
 from __future__ import annotations
 
 import re
-from functools import cache
+import sqlite3
+from collections.abc import Iterable
+from contextlib import closing
 from typing import Final
 
 _STOPWORDS: Final = frozenset(
@@ -60,40 +62,45 @@ _SYNONYMS: Final = {
 }
 
 
-def significant_stems(text: str) -> set[str]:
-    """Return the text's word stems, without stopwords and version numbers.
+class TextIndex:
+    """A full-text index in SQLite's FTS5. It stems words, so that "sizing" matches "size"."""
+
+    def __init__(self, texts: Iterable[str]) -> None:
+        self._db = sqlite3.connect(":memory:")
+        self._db.execute("CREATE VIRTUAL TABLE texts USING fts5(text, tokenize=porter)")
+        self._db.executemany("INSERT INTO texts(rowid, text) VALUES (?, ?)", enumerate(texts))
+
+    def score(self, phrase: str) -> dict[int, float]:
+        """Map the position of each text that has the phrase to its BM25 score; higher is better."""
+        return dict(self._db.execute("SELECT rowid, -bm25(texts) FROM texts(?)", [f'"{phrase}"']))
+
+    def close(self) -> None:
+        self._db.close()
+
+
+def significant_words(text: str) -> list[str]:
+    """Return the text's distinct words, without stopwords and version numbers.
 
     Those are kept if nothing else would be left.
     """
-    words = tokens(_VERSION.sub("", text)) or tokens(text)
-    return {*map(_stem, set(words) - _STOPWORDS or words)}
+    words = [*dict.fromkeys(tokens(_VERSION.sub("", text)) or tokens(text))]
+    return [word for word in words if word not in _STOPWORDS] or words
 
 
 def query_terms(query: str) -> dict[str, set[str]]:
-    """Map each significant word of the query to its synonyms in the manual, all as word stems.
+    """Map each significant word of the query to its synonyms in the manual.
 
     The words of a phrase share its synonym: for "shut down", both words map to "stop".
     """
-    terms: dict[str, set[str]] = {stem: set() for stem in significant_stems(query)}
-    padded_query = f" {' '.join(stems(query))} "
-    for synonym, phrases in _SYNONYMS.items():
-        for phrase in map(stems, phrases.split(",")):
-            if f" {' '.join(phrase)} " in padded_query:
-                for stem in terms.keys() & phrase:
-                    terms[stem].update(stems(synonym))
+    words = significant_words(query)
+    terms: dict[str, set[str]] = {word: set() for word in words}
+    with closing(TextIndex([" ".join(tokens(query))])) as whole, closing(TextIndex(words)) as each:
+        for synonym, phrases in _SYNONYMS.items():
+            for word in tokens(" ".join(filter(whole.score, phrases.split(",")))):
+                for position in each.score(word):
+                    terms[words[position]].add(synonym)
     return terms
-
-
-def stems(text: str) -> list[str]:
-    return [*map(_stem, tokens(text))]
 
 
 def tokens(text: str) -> list[str]:
     return re.findall(r"[a-z0-9]+", text.lower())
-
-
-@cache
-def _stem(token: str) -> str:
-    """Strip a word's ending, so that "sizing" matches "size", and "logs" matches "logging"."""
-    stem = re.sub(r"(?<=...)((at)?(ing|ed|es|e|ions?)|ies|y|(?<!s)s)$", "", token)
-    return re.sub(r"(?<=..)([a-z])\1$", r"\1", stem)
