@@ -25,7 +25,7 @@ from raft.core.errors import (
     RaftError,
 )
 from raft.core.membership import Member, MemberId, Membership
-from raft.core.version import CHUNKS_PROTOCOL, VERSION
+from raft.core.version import CHUNKS_PROTOCOL
 from raft.node import RaftNode
 from raft.transport.admin_requests import send_admin_request
 from raft.transport.frames import FrameError, Hello
@@ -77,8 +77,6 @@ class MembershipChanger:
         try:
             self._changes[what](argument)
         except NotLeaderError as error:
-            if node.driver.links.version_of(error.leader.member_id).protocol < CHUNKS_PROTOCOL:
-                raise
             self._forward_change(
                 error.leader, json.dumps([node.identity.cluster_id, what, argument])
             )
@@ -206,10 +204,6 @@ class MembershipChanger:
         hello = self._probe_address(Member(UNKNOWN_ID, address, host, port, port, voter=False))
         if known is not None and known.member_id == hello.sender:
             return known.member_id
-        # Refuse a node that is too old to understand chunked commands, even if the cluster does not
-        # use them yet. The present members may agree to use them at any moment.
-        if hello.peer_version.protocol < CHUNKS_PROTOCOL:
-            raise ValueError(f"the node at {address} is too old: start it with version {VERSION}")
         if (moved := node.membership.get(hello.sender)) is not None:
             raise ValueError(
                 f"the node at {address} is a member already, at {moved.host}:{moved.peer_port}: "
@@ -217,7 +211,7 @@ class MembershipChanger:
             )
         is_witness = self._is_witness(host, port)
         if is_witness and node.driver.machine.protocol < CHUNKS_PROTOCOL:
-            raise BusyError(f"a witness can be added once all members run version {VERSION}")
+            raise BusyError("the leader has yet to record its protocol in the log; try again")
         if known is not None:
             self._commit_membership_change(known.member_id, None)
         newcomer = Member(
@@ -248,7 +242,8 @@ class MembershipChanger:
     def _probe_address(self, there: Member) -> Hello:
         """Connect to the node at this address, and return its handshake, which says who it is.
 
-        Raises BusyError if no node answers, or ValueError if the node fails authentication.
+        Raises BusyError if no node answers, or ValueError if the node is too old or fails
+        authentication.
         """
         it = f"the node at {there.node_id}"
         try:

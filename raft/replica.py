@@ -5,8 +5,8 @@ and any member adds others (``raft/membership_changes.py``). Applications with l
 their own log settings, wire up a ``RaftNode`` themselves, as this module does.
 
 Rule 1: a fatal error stops the node, never the process. The thread ``raft-failure`` cleans up.
-Rule 2: while members run older versions, this node uses no feature that they lack. The leader
-detects when all members are upgraded, and records that in a log entry.
+Rule 2: the leader records the protocol in a log entry before it uses the entries that the protocol
+adds. A version that lacks them then refuses the directory.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from raft.core.errors import (
     RaftError,
 )
 from raft.core.membership import Identity, Member, new_id
-from raft.core.version import CHUNKS_PROTOCOL, FORWARDING_PROTOCOL
+from raft.core.version import CHUNKS_PROTOCOL
 from raft.driver.bootstrap import bootstrap_cluster, open_log, reconcile_log
 from raft.membership_changes import MembershipChanger, parse_address, role_reply
 from raft.node import RaftNode
@@ -243,11 +243,11 @@ class Replica:
         self._has_joined.set()
 
     def _due_protocol_upgrade(self) -> Iterator[Sequence[bytes]]:
-        """On the leader: yield an entry that turns on the newer protocol, once all support it."""
-        node = self._node
-        if node is None or self._machine.protocol >= CHUNKS_PROTOCOL:
-            return
-        if all(each.protocol >= CHUNKS_PROTOCOL for each in node.peers.versions()):
+        """On the leader: yield the entry that records the protocol, unless the state has it.
+
+        No member is asked, because the handshake refuses any that lacks this protocol.
+        """
+        if self._machine.protocol < CHUNKS_PROTOCOL:
             yield [_PROTOCOL_ENTRY]
 
     # ---- Shutdown ------------------------------------------------------------------------------
@@ -359,17 +359,12 @@ class Replica:
         commands = [bytes(command)]
         with self._use_running_node() as node:
             self._check_can_serve(node)
-            if self._forward and self._machine.protocol < FORWARDING_PROTOCOL:
-                # As far as this node knows, some member is too old to support forwarded writes. But
-                # this node may just be behind. Catch up with the log, and check again below.
-                node.read_barrier(forward_to_leader=True)
-            may_follow = self._forward and self._machine.protocol >= FORWARDING_PROTOCOL
             done = None
             while done is None:
                 # AskAgainError means that the command had to wait for a leader and was not
                 # executed. There is a leader now, so propose it again.
                 with suppress(AskAgainError):
-                    done = node.propose(commands, forward_to_leader=may_follow)
+                    done = node.propose(commands, forward_to_leader=self._forward)
         (result,) = done.results
         if isinstance(result, Failure):
             raise result.error

@@ -246,8 +246,7 @@ class Bootstrap:
             self._callers[member_id] = address
         # A node creates a cluster only once every other node lists it in the reply field ``heard``.
         # A node without --restore-from would create an empty cluster, so we can veto that by
-        # leaving such nodes out. This also works against versions before 0.9.0, which don't check
-        # whether another node wants a restore.
+        # leaving such nodes out.
         allows_empty = not (self._me.restores or self._files.unused_data_error)
         heard = (node.boot_id for node in self._heard.values() if node.restores or allows_empty)
         return replace(self._me, known=tuple(self._callers.values()), heard=tuple(heard))
@@ -477,11 +476,6 @@ class Bootstrap:
 
     def _backup_conflict(self, node: UnjoinedNode) -> str:
         """Return an error message if we and ``node`` may restore different backups; else ""."""
-        if self._me.restores and node.restores and node.backup is None:
-            return (
-                f"{node.node_id} restores too, but its version does not say which backup. Upgrade "
-                "it, or give --restore-from to only one of the two nodes"
-            )
         if self._me.backup and node.backup and node.backup != self._me.backup:
             return (
                 f"{node.node_id} has a different backup: the SHA-256 of its file begins with "

@@ -25,7 +25,7 @@ class Silence(Enum):
 class UnjoinedNode:
     """A node that belongs to no cluster, as it describes itself in its reply to MEMBER JOIN.
 
-    The field names are sent in that reply, and older versions read them, so don't rename them.
+    The field names are sent in that reply, and nodes of level 11 read them, so don't rename them.
     """
 
     node_id: str
@@ -38,9 +38,8 @@ class UnjoinedNode:
     # the consent of all others.
     heard: tuple[str, ...] = ()
     restores: bool = False  # whether it was started with --restore-from
-    # The digest of its --restore-from file, or "" if it has no readable one. None if the node is
-    # older than 0.10.0, and reports no digest.
-    backup: str | None = ""
+    # The digest of its --restore-from file, or "" if it has no readable one.
+    backup: str = ""
     # Whether the node has both --restore-from and --primary. Such a node restores its backup
     # without waiting for unreachable nodes that it has never heard of.
     restores_alone: bool = False
@@ -56,9 +55,11 @@ class UnjoinedNode:
                 "may_found": bool(may_found),
                 "known": list(known),
                 "heard": list(heard),
-                **later,
+                "restores": bool(restores),
+                "backup": str(backup),
+                "restores_alone": bool(restores_alone),
+                "is_creating": bool(is_creating),
             }:
-                backup = later.get("backup")
                 return cls(
                     node_id,
                     member_id,
@@ -66,10 +67,10 @@ class UnjoinedNode:
                     may_found,
                     known=tuple(Address(str(host), int(port)) for host, port in known),
                     heard=tuple(map(str, heard)),
-                    restores=later.get("restores") is True,
-                    backup=backup if isinstance(backup, str) else None,
-                    restores_alone=later.get("restores_alone") is True,
-                    is_creating=later.get("is_creating") is True,
+                    restores=restores,
+                    backup=backup,
+                    restores_alone=restores_alone,
+                    is_creating=is_creating,
                 )
         return None
 

@@ -70,8 +70,6 @@ from raft.storage.wal_format import IDENTITY_NAME, decode_identity, is_witness_i
 
 log = logging.getLogger(__name__)
 
-# The status of a restoring node. Don't change it: nodes of version 0.9.0 match this text.
-RESTORING: Final = "this node restores a backup"
 _BAD_BACKUP_ADVICE: Final = "Nothing was restored: give --restore-from another backup"
 # The largest random gap between a backup's last revision (write number) and the restored cluster's
 # first one. ``_restored_revision_base_ns`` says when and why there is such a gap. Revisions start
@@ -286,7 +284,7 @@ def enter_cluster(
         case Restore(backup, without):
             if without:
                 log.warning("restoring without %s: no answer", ", ".join(map(str, without)))
-            listener.waits_for = RESTORING
+            listener.waits_for = "this node restores a backup"
             listener.progress = partial(own_load_step, settings.data_dir)
             with report_load_progress(settings.data_dir, listener.clock, check_stop) as progress:
                 _restore(disk, state, me, settings, progress)

@@ -9,9 +9,9 @@ Rule 2: it omits the flags that the manager gives to all nodes, because ``cluste
 The constant ``SHARED`` is written in their place.
 
 Rule 3: an empty line at the end of the file ``lock`` *confirms* that ``last-flags`` is current. A
-node appends that line after it has updated ``last-flags``. Versions up to 0.12.0 don't update
-``last-flags``, and rewrite ``lock`` without the line. So the line proves that no such version has
-run since. Unlike a modification time, the line survives copying the directory.
+node appends that line after it has updated ``last-flags``. Some nodes of level 11 don't update
+``last-flags``, and rewrite ``lock`` without the line. So the line proves that no such node has run
+since. Unlike a modification time, the line survives copying the directory.
 
 The node writes the file on thread ``main``, and ``kvstore/manager/last_start.py`` interprets it.
 """
@@ -65,7 +65,7 @@ def read_last_flags(directory: Path) -> list[str] | None:
 def is_confirmed(directory: Path) -> bool:
     """Return whether ``last-flags`` was written by the node's most recent start.
 
-    It was not if an old version, which does not update that file, has run since.
+    It was not if a node that does not update that file has run since.
     """
     try:
         return (directory / "lock").read_bytes().endswith(_CONFIRMED)

@@ -18,7 +18,6 @@ from kvstore.protocol.slot_map import Shard
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.internal_entries import ADVERTISED_MASTER
 from kvstore.state.migration import MIGRATION_KEY, MigrationState
-from kvstore.version import WITNESS_LEVEL
 from raft.core.membership import MemberId
 from raft.node import RaftNode
 
@@ -88,7 +87,7 @@ class Routing:
         if texts != self._last_sent or self._node.clock.now_s() > self._last_sent_s + REPEAT_S:
             self._last_sent, self._last_sent_s = texts, self._node.clock.now_s()
             message = encode_payload(0, [ROUTING_MESSAGE, b"%d" % applied_index, *texts])
-            self._node.peers.send(witness_id, message, level=WITNESS_LEVEL)
+            self._node.peers.send(witness_id, message)
 
     def on_message(self, applied_index: bytes, master: bytes, encoded_migration: bytes) -> None:
         """On a witness, store the leader's data for SENTINEL and CLUSTER replies.

@@ -5,12 +5,9 @@ that number with the cluster's clock, in TICKS_PER_MS ticks per millisecond. So 
 coordination. Until the year 2109, ids stay below 2**53, so JavaScript clients read them without
 rounding.
 
-A node has no number right after it joins, or while a member is older than 0.6.0. It then uses
-*fallback ids*, from a counter that starts at a random value. If two such nodes have a million
-clients each, the chance that their ids overlap is about one in a billion.
-
-The three kinds of id don't collide. Older versions count from 1, fallback ids are far larger, and
-normal ids are larger still.
+A node has no number right after it joins. It then uses *fallback ids*, from a counter that starts
+at a random value. If two such nodes have a million clients each, the chance that their ids overlap
+is about one in a billion. Normal ids are larger than all fallback ids, so the two kinds don't collide.
 """
 
 from __future__ import annotations

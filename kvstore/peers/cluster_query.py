@@ -29,7 +29,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 from kvstore.errors import KVError, OutcomeUnknownError
 from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
-from kvstore.version import CLUSTER_QUERIES_LEVEL, PROGRAM
+from kvstore.version import PROGRAM
 from raft.core.membership import MemberId
 from raft.node import RaftNode
 from raft.util.clock import RealDeadline
@@ -362,7 +362,7 @@ class ClusterQueries(Generic[ContextT]):
             yield arg
             if self._node.clock.now_s() > sent_s + KEEPALIVE_INTERVAL_S:
                 sent_s = self._node.clock.now_s()
-                self._node.peers.send(pending.sender, keepalive, level=CLUSTER_QUERIES_LEVEL)
+                self._node.peers.send(pending.sender, keepalive)
 
     # ---- Any thread ----
 
@@ -372,7 +372,7 @@ class ClusterQueries(Generic[ContextT]):
         for index, start in enumerate(starts):
             data = text[start : start + CHUNK_BYTES]
             message = _Chunk(me, number, until_ms, index, len(starts), data).encode(kind)
-            if not self._node.peers.send(to, message, level=CLUSTER_QUERIES_LEVEL):
+            if not self._node.peers.send(to, message):
                 return False
         return True
 

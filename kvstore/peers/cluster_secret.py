@@ -161,8 +161,8 @@ def parse_secrets(content: bytes) -> tuple[bytes, ...]:
 class PeerAuthPolicy:
     """Records whether peers must authenticate with the cluster secret.
 
-    Authentication is optional only while a cluster from before 0.4.0 is being upgraded. A log entry
-    then makes it mandatory.
+    Authentication is optional only in data that was written at level 1, which had no secret. A log
+    entry then makes it mandatory.
 
     The rule is also kept in a marker file, because a restarted node accepts peers' connections
     before it has replayed that log entry.

@@ -8,7 +8,7 @@ This node has one only while scripts need it. So a primary without Lua hands ove
 script, and a cluster that runs no scripts keeps its primary.
 Rule 3: what a member has said holds until it says something else. So a lack remains a problem
 while the nodes that have the dependency are down. Only a lack is forgotten when another process
-runs in that member's place, because that may be an older version, which says nothing.
+runs in that member's place, because that may be a node of level 11 that says nothing.
 
 The thread ``server-cron`` calls ``cron``, and any thread may call the other methods.
 """
@@ -35,7 +35,6 @@ from kvstore.health.problems import Problem
 from kvstore.persistence.state_machine import StoreMachine
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.system_keys import LIBRARIES, SCRIPTS_FLUSHED
-from kvstore.version import NOTICES_LEVEL
 from raft.core.errors import NoLeaderError, RaftError
 from raft.core.membership import Member, MemberId
 from raft.node import RaftNode
@@ -115,7 +114,7 @@ class DependencyMonitor:
             if self._sent.get(member_id) != (own, gaps_count):
                 texts = node.identity.member_id, node.boot_id, json.dumps(own)
                 message = encode_payload(0, (DEPENDENCIES_MESSAGE, *map(str.encode, texts)))
-                if node.peers.send(member_id, message, level=NOTICES_LEVEL):
+                if node.peers.send(member_id, message):
                     self._sent[member_id] = own, gaps_count
 
     def on_message(self, member_id: bytes, boot_id: bytes, dependencies: bytes) -> None:

@@ -24,7 +24,6 @@ from kvstore.health.codes import Code
 from kvstore.health.problems import Problem, from_json, to_json
 from kvstore.state.entry_payload import encode_payload
 from kvstore.text.manual_links import complete_commands
-from kvstore.version import HEALTH_REPORTS_LEVEL
 from raft.node import RaftNode
 from raft.status import NodeStatus
 from raft.util.json_input import parse_json
@@ -130,4 +129,4 @@ class HealthMonitor:
         # Send to each member separately, because ``broadcast`` skips the witness, which needs the
         # report too.
         for each in status.members:
-            self._node.peers.send(each.member.member_id, message, level=HEALTH_REPORTS_LEVEL)
+            self._node.peers.send(each.member.member_id, message)

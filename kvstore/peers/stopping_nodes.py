@@ -11,7 +11,6 @@ from collections.abc import Callable
 from typing import Final
 
 from kvstore.state.entry_payload import encode_payload
-from kvstore.version import STOPPING_LEVEL
 from raft.core.membership import MemberId
 from raft.node import RaftNode
 
@@ -31,7 +30,7 @@ class StoppingNodes:
         """Tell the other nodes that this one stops."""
         node = self._node
         args = STOPPING_MESSAGE, node.identity.member_id.encode(), node.boot_id.encode()
-        node.peers.broadcast(encode_payload(0, args), level=STOPPING_LEVEL)
+        node.peers.broadcast(encode_payload(0, args))
 
     def on_message(self, member_id: bytes, boot_id: bytes) -> None:
         self._boot_ids[member_id.decode()] = boot_id.decode()

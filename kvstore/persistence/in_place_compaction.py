@@ -66,8 +66,7 @@ class InPlaceCompaction:
         self._wanted_bytes = wanted_bytes
         self._transaction = transaction
         self._checkpoint = checkpoint
-        # Files that version 0.9.0 or earlier created lack auto_vacuum, so they can't shrink in
-        # place.
+        # A file that was created without auto_vacuum, as below level 11, can't shrink in place.
         self.can_shrink = self._number("PRAGMA auto_vacuum") > 0
 
     def run(self) -> None:

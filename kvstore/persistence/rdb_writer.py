@@ -216,9 +216,7 @@ def _copy(source: int, path: Path) -> None:
 def main() -> None:
     """Convert the snapshot on stdin to an RDB file, whose path is the first argument."""
     path = Path(sys.argv[1])
-    # Older nodes pass another RDB variant, or none. Such a node can still start this module, if the
-    # package was upgraded on disk while the node kept running.
-    dialect = Dialect.VALKEY_9 if Dialect.VALKEY_9 in sys.argv[3:4] else Dialect.REDIS_7_4
+    dialect = Dialect(sys.argv[3])
     state, partial = (path.with_name(f"{path.name}.{part}") for part in ("state", "partial"))
     try:
         with in_background(int(sys.argv[2]), is_urgent=_URGENT in sys.argv[4:]):

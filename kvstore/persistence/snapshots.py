@@ -107,7 +107,7 @@ def read_origin(path: Path) -> int:
 
     This is the version of the system key PEER_AUTH_REQUIRED, which is set once, when a cluster is
     created, and which restores keep. Revisions start from the clock, so it differs between clusters.
-    It is 0 for data of version 0.1.0, which had no system keys. Raises StateDbError.
+    It is 0 for data of level 1, which has no system keys. Raises StateDbError.
     """
     if read_header(path).cluster_level.level < USERS_LEVEL:
         return 0

@@ -544,7 +544,7 @@ class StateDb:
             raise
         copy_fits = 2 * self.used_bytes < self.bytes_free() < wanted_bytes
         if copy_fits and not (in_place.can_shrink or erases):
-            # Files that old versions created can't shrink in place. Replace this one by a compacted
+            # A file without auto_vacuum can't shrink in place. Replace this one by a compacted
             # copy, which is smaller and can shrink in the future.
             self._install_compacted()
 

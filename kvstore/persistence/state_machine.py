@@ -50,13 +50,13 @@ from kvstore.state.pause import PAUSE_KEY
 from kvstore.state.store import Flush, KeyValueStore, Result
 from kvstore.state.system_keys import SETTINGS, USER
 from kvstore.state.transactions import Watched, watched_key_size_bound
-from kvstore.version import CHUNKS_LEVEL
 from raft.core.chunks import ChunkAssembler
 from raft.core.entries import Entry, EntryKind
 from raft.core.errors import NewerProgramNeededError, SnapshotRefusedError, StateError
 from raft.core.limits import STEP_S_MAX
 from raft.core.membership import Membership, Snapshot
 from raft.core.state_machine import StateMachine
+from raft.core.version import CHUNKS_PROTOCOL
 from raft.requests.pending import PendingRequest
 from raft.util.clock import REAL_CLOCK, Clock
 
@@ -366,9 +366,8 @@ class StoreMachine(StateMachine):
 
     @property
     def protocol(self) -> int:
-        # The Raft library's protocol version equals the store's cluster level (its feature
-        # version), up to CHUNKS_LEVEL. Higher levels need nothing new from Raft.
-        return min(self.level, CHUNKS_LEVEL)
+        # Writes wait until the level has reached that of OLDEST_PEER, which includes chunks.
+        return CHUNKS_PROTOCOL
 
     @property
     def parts(self) -> ChunkAssembler:

@@ -111,7 +111,7 @@ CREATE TABLE stream(
 """,
     6: "CREATE TABLE part(name BLOB NOT NULL UNIQUE, digest BLOB NOT NULL, data BLOB NOT NULL)",
     # Format 7 needs no SQL. It only allows a new kind of row in the table ``session``, for the
-    # command ``ONCE BATCH``. Older versions would report such a row as damaged.
+    # command ``ONCE BATCH``. A reader of format 6 would report such a row as damaged.
     7: "",
     # Format 8 needs no SQL either. It allows the rows of ``kvstore/data/engine/creation_log.py``.
     8: "",

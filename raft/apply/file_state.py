@@ -14,8 +14,8 @@ sent to other nodes. Its sections are:
     position        index, term, index of the membership, length of the membership; the membership
     state           what ``State.save`` returned
 
-Until the members have agreed on a protocol, the second section is omitted, so that older versions
-can read the file. The file is replaced atomically, so a crash leaves the old one or the new one.
+A file of protocol 1 has no second section. A state keeps that format until the log has recorded a
+protocol. The file is replaced atomically, so a crash leaves the old one or the new one.
 """
 
 from __future__ import annotations

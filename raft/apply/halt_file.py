@@ -1,8 +1,7 @@
 """The marker file ``halted``: this node stopped serving because its data differs from its peers'.
 
 The file lies in the data directory, and holds the reason, for the operator. The node checks only
-that it exists, so the halt is recorded even if a full disk leaves the file empty. Versions before
-0.8.0 ignore the file.
+that it exists, so the halt is recorded even if a full disk leaves the file empty.
 """
 
 from __future__ import annotations

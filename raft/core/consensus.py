@@ -47,8 +47,7 @@ from raft.core.messages import (
     AppendReply,
     DiskSpace,
     ImpossibleMessageError,
-    LegacyChunk,
-    LegacyChunkReply,
+    Keepalive,
     Message,
     Ping,
     SnapshotChunk,
@@ -370,9 +369,9 @@ class RaftCore:
                 self._on_vote_request(message)
             case VoteReply():
                 self._on_vote_reply(message)
-            case SnapshotChunk() | LegacyChunk():
+            case SnapshotChunk():
                 self._on_leader_contact(message.sender)
-            case SnapshotReply() | LegacyChunkReply():
+            case SnapshotReply() | Keepalive():
                 self.leadership.mark_active(message.sender)
             case TimeoutNow():
                 self._on_timeout_now()
@@ -393,7 +392,7 @@ class RaftCore:
                 # A pre-vote names a term that has not begun yet, so process it without adopting
                 # that term.
                 return True
-            case AppendEntries() | SnapshotChunk() | LegacyChunk():
+            case AppendEntries() | SnapshotChunk():
                 self._become_follower(message.term, message.sender)
             case _:
                 self._become_follower(message.term, None)
@@ -425,7 +424,7 @@ class RaftCore:
         other message is dropped, because it is out of date.
         """
         match message:
-            case AppendEntries() | SnapshotChunk() | LegacyChunk():
+            case AppendEntries() | SnapshotChunk():
                 # Reply with our term. Send 0 as the heartbeat number, and do not echo the
                 # request's. The old leader may be re-elected in our term before the reply arrives,
                 # and heartbeat numbers restart in each term. It could mistake an echoed number for

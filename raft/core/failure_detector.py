@@ -90,7 +90,6 @@ class LocalHealth(NamedTuple):
     is_busy: bool = False  # the server's CPU or network load is high
     has_bad_disk: bool = False
     down_links: Collection[MemberId] = ()
-    old_peers: Collection[MemberId] = ()  # peers whose version is too old to support pings
     unfit_peers: Collection[MemberId] = ()  # peers that must not lead: too old, or corrupt
     # The event loop's current iteration is taking long, so the peers' answers may be waiting
     # unread.
@@ -285,8 +284,8 @@ class FailureDetector:
 
     @property
     def _pinged(self) -> list[MemberId]:
-        me, old = self._core.member_id, self.local.old_peers
-        return [each for each in self._core.membership.voters if each != me and each not in old]
+        me = self._core.member_id
+        return [each for each in self._core.membership.voters if each != me]
 
     def _report(self, to: MemberId, sent_ms: int, *, is_answer: bool) -> Ping:
         core, local = self._core, self.local

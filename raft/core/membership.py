@@ -152,7 +152,7 @@ class Membership:
         rows = [member._asdict() for member in self.members]
         for row in rows:
             if not row["witness"]:
-                del row["witness"]  # so that older versions can read a membership without a witness
+                del row["witness"]  # Entries and saved states have this field only for a witness.
         return json.dumps(rows, sort_keys=True).encode()
 
     @classmethod

@@ -4,20 +4,19 @@ They are values: immutable and comparable. ``raft/transport/frames.py`` turns th
 are tuples, because thousands are made each second, and creating a frozen dataclass takes three
 times as long.
 
-To add a message, put its class into the union ``Message``, and into ``MESSAGES_BY_PROTOCOL`` with
-the protocol of the next release, so that older nodes never receive it. Give it a ``FrameType`` and
-a body in ``raft/transport/frames.py``. Handle it in ``raft/driver/inbox.py``, or in
-``raft/core/consensus.py`` if it is part of Raft. Then add it to the tests of frames and of older
-peers.
+To add a message, put its class into the union ``Message``, and raise the protocol in
+``raft/core/version.py``. Send it only to peers whose ``PeerVersion.protocol`` has it, because a
+frame of an unknown type closes its connection. Give it a ``FrameType`` and a body in
+``raft/transport/frames.py``. Handle it in ``raft/driver/inbox.py``, or in
+``raft/core/consensus.py`` if it is part of Raft. Then add it to the tests of frames.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from raft.core.entries import Entry, EntryKind
+from raft.core.entries import Entry
 from raft.core.membership import MemberId
 from raft.core.version import PROTOCOL, VERSION
 
@@ -37,21 +36,8 @@ class PeerVersion(NamedTuple):
     version: str  # human-readable
     protocol: int = PROTOCOL  # the library's protocol number: see ``raft/core/version.py``
 
-    @property
-    def is_protocol_1(self) -> bool:
-        """Whether the server speaks only the library's first protocol (version 0.1.0).
 
-        Such a server understands no ReadIndex requests, clock reports or application messages.
-        """
-        return self.protocol == 1
-
-    def supports(self, message: Message) -> bool:
-        """Whether this version can decode ``message``."""
-        return self.protocol >= _SINCE_PROTOCOL[type(message)]
-
-
-# Version 0.1.0 is the only release that does not announce its version. So a peer that announces
-# none is assumed to run it.
+# The lowest version. It stands for a peer whose version is unknown, or whose Hello names none.
 FIRST_VERSION: Final = PeerVersion(1, "0.1.0", 1)
 # The version that a node announces if the application declares none of its own.
 DEFAULT_VERSION: Final = PeerVersion(1, VERSION)
@@ -327,8 +313,7 @@ class Ping(NamedTuple):
     finds_leader_slow: bool = False
     reaches_all: bool = False  # all other voters have answered the sender promptly for some seconds
     padding: bytes = b""  # zeros
-    # True if the sender gets answers from the leader, and that leader reaches a majority. Versions
-    # before 0.10.0 never set this.
+    # True if the sender gets answers from the leader, and that leader reaches a majority.
     hears_leader: bool = False
 
 
@@ -343,65 +328,12 @@ class ClockReport(NamedTuple):
     is_synchronized: bool
 
 
-class LegacyChunk(NamedTuple):
-    """Leader to follower: a chunk of a large entry's data, sent ahead of the entry.
-
-    See ``raft/driver/legacy_chunks.py``. The core only takes it as a sign of life, like a
-    SnapshotChunk.
-    """
+class Keepalive(NamedTuple):
+    """Follower to leader: this follower is alive, and a long message to it is still arriving."""
 
     sender: MemberId
     to: MemberId
     term: int
-    digest: bytes  # the hash of the entry's whole data, which identifies it
-    size_bytes: int  # the size of the complete entry, of which ``data`` is one piece
-    offset: int
-    data: bytes
-
-
-class LegacyChunkReply(NamedTuple):
-    """Follower to leader: how many contiguous bytes of a large entry's data have arrived.
-
-    It answers a ``LegacyChunk`` from an older leader. A count of 0 asks that leader to start over.
-
-    The message has a second use. While a long message from the leader is still arriving, the
-    follower shows that it is alive by sending this with ``digest`` set to NO_PAYLOAD.
-    """
-
-    sender: MemberId
-    to: MemberId
-    term: int
-    digest: bytes
-    received_bytes: int
-    # Always equal to ``received_bytes``. Older leaders read it as the number of bytes stored.
-    kept_bytes: int
-
-
-class AppendReference(NamedTuple):
-    """Leader to follower: an AppendEntries for one large entry, without the entry's data.
-
-    Only older leaders send it. They have sent the data before, as ``LegacyChunk`` messages with the
-    same ``digest``.
-    """
-
-    sender: MemberId
-    to: MemberId
-    term: int
-    prev_index: int
-    prev_term: int
-    entry_term: int
-    digest: bytes
-    commit_index: int
-    round: int
-
-    def to_append(self, data: bytes) -> AppendEntries:
-        """Build the AppendEntries that this message stands for, given its one entry's ``data``."""
-        entry = Entry(self.prev_index + 1, self.entry_term, EntryKind.COMMAND, data)
-        return AppendEntries(*self[:5], (entry,), self.commit_index, self.round)
-
-    def without_entry(self) -> AppendEntries:
-        """Return a plain heartbeat to use instead, if the referenced entry's data is missing."""
-        return AppendEntries(self.sender, self.to, self.term, 0, 0, (), 0, self.round)
 
 
 class AppMessage(NamedTuple):
@@ -415,10 +347,6 @@ class AppMessage(NamedTuple):
     term: int
     data: bytes
 
-
-DIGEST_BYTES: Final = 16
-
-NO_PAYLOAD: Final = bytes(DIGEST_BYTES)
 
 Message = (
     AppendEntries
@@ -435,29 +363,8 @@ Message = (
     | ProposalReply
     | DiskSpaceReport
     | ClockReport
-    | LegacyChunk
-    | LegacyChunkReply
-    | AppendReference
+    | Keepalive
     | AppMessage
     | Ping
     | CommitSubscription
 )
-
-# The message types, by the protocol number that introduced them. A peer is sent only the types of
-# its own protocol or an earlier one. A type that is not listed here can't be sent.
-MESSAGES_BY_PROTOCOL: Final[Mapping[int, Sequence[type[Message]]]] = {
-    1: (
-        *(AppendEntries, AppendReply, VoteRequest, VoteReply, TimeoutNow),
-        *(SnapshotChunk, SnapshotReply, HashReport),
-    ),
-    4: (
-        *(ReadIndexRequest, ReadIndexReply, ClockReport, AppMessage),
-        *(LegacyChunk, LegacyChunkReply, AppendReference),
-    ),
-    6: (Proposal, ProposalReply, DiskSpaceReport),
-    8: (Ping,),
-    9: (CommitSubscription,),
-}
-_SINCE_PROTOCOL: Final = {
-    kind: since for since, kinds in MESSAGES_BY_PROTOCOL.items() for kind in kinds
-}

@@ -1,9 +1,9 @@
 """The version of this library, and the protocol that it speaks.
 
 A *protocol* is one number that covers everything servers exchange: frames, kinds of entries and
-saved states. Each server announces its protocol when it connects, and sends a frame only to peers
-that know it. No server appends a new kind of entry before all members have agreed on the protocol
-that added it (``StateMachine.protocol``).
+saved states. Each server announces its protocol when it connects, and refuses a peer whose protocol
+is below PEER_PROTOCOL_MIN. The files of every protocol can be read. No server appends a new kind of
+entry before the log records the protocol that added it (``StateMachine.protocol``).
 
 | protocol | version | added |
 |---|---|---|
@@ -25,13 +25,6 @@ VERSION: Final = "0.15.0"
 PROTOCOL: Final = 9
 PEER_PROTOCOL_MIN: Final = 9  # The handshake refuses a peer with a lower protocol.
 
-FORWARDING_PROTOCOL: Final = 6
-# The protocol version that introduced chunked commands. It adds a kind of log entry, so it may be
-# used only once all members support it. Versions 8 and 9 add only messages, and need no such
-# agreement.
+# The protocol version that introduced chunked commands. It adds a kind of log entry, so the log
+# records it before its first use. Versions 8 and 9 add only messages, and need no such record.
 CHUNKS_PROTOCOL: Final = 7
-PINGS_PROTOCOL: Final = 8
-SUBSCRIPTIONS_PROTOCOL: Final = 9
-# Up to this protocol version, the handshake carries a single version number, ``level``. That number
-# stands for both the application's version and the protocol version.
-IMPLICIT_PROTOCOL_MAX: Final = 6

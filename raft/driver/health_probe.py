@@ -12,7 +12,6 @@ from typing import Final
 
 from raft.core.failure_detector import LocalHealth
 from raft.core.limits import STEP_S_MAX
-from raft.core.version import PINGS_PROTOCOL
 from raft.driver.driver import Driver
 
 LOAD_WINDOW_S: Final = 1.0
@@ -58,9 +57,6 @@ class HealthProbe:
             is_busy=self._is_busy,
             has_bad_disk=driver.disk_health.is_bad,
             down_links=driver.down_links_locked(),
-            old_peers=[
-                each for each, its in links.versions.items() if its.protocol < PINGS_PROTOCOL
-            ],
             unfit_peers=driver.unfit_voters_locked(),
             is_loop_late=driver.loop.is_late(now_s),
         )

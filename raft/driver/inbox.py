@@ -17,9 +17,7 @@ from typing import Final
 from raft.core.errors import RaftError
 from raft.core.membership import Identity, Member, MemberId
 from raft.core.messages import (
-    NO_PAYLOAD,
     AppendEntries,
-    AppendReference,
     AppendReply,
     AppMessage,
     ClockReport,
@@ -27,8 +25,7 @@ from raft.core.messages import (
     DiskSpaceReport,
     HashReport,
     ImpossibleMessageError,
-    LegacyChunk,
-    LegacyChunkReply,
+    Keepalive,
     Message,
     Ping,
     Proposal,
@@ -39,7 +36,6 @@ from raft.core.messages import (
     SnapshotReply,
 )
 from raft.core.ready import Role
-from raft.core.version import SUBSCRIPTIONS_PROTOCOL
 from raft.driver.driver import Driver
 from raft.requests.pending import PendingRequest
 from raft.transport.frames import FrameError, Hello
@@ -131,19 +127,16 @@ class Inbox:
                 if type(message) in _NOT_FOR_THE_CORE:
                     self._dispatch_non_core_locked(message)
                     continue
-                if isinstance(message, AppendReference):
-                    message = self._resolve_append_reference_locked(message)
                 try:
                     core.step(message)
                 except ImpossibleMessageError as error:
                     raise FrameError(str(error)) from error
                 if not isinstance(message, AppendEntries | AppendReply):
-                    self._dispatch_chunk_message_locked(message)
+                    self._dispatch_snapshot_message_locked(message)
 
     def _dispatch_non_core_locked(self, message: Message) -> None:
         match message:
             case Proposal():
-                self._subscribe_older_follower_locked(message)
                 self._driver.tracker.proposals.append(message)
             case CommitSubscription():
                 self._core.leadership.subscribe(message)
@@ -174,17 +167,8 @@ class Inbox:
             # periodic task now, because that task proposes a log entry with the new offset.
             self._driver.applier.wake_cron_locked()
 
-    def _subscribe_older_follower_locked(self, request: Proposal | ReadIndexRequest) -> None:
-        """Tell an old-version follower of each commit at once, since it has forwarded a request.
-
-        The leader normally batches commit notifications. A newer follower can turn that off with a
-        CommitSubscription, but an old one does not know that message.
-        """
-        if self._links.version_of(request.sender).protocol < SUBSCRIPTIONS_PROTOCOL:
-            self._core.leadership.subscribe(CommitSubscription(*request[:3]))
-
-    def _dispatch_chunk_message_locked(self, message: Message) -> None:
-        """Hand a snapshot message to the snapshotter, or a ``LegacyChunk`` to its buffer.
+    def _dispatch_snapshot_message_locked(self, message: Message) -> None:
+        """Hand a snapshot message to the snapshotter.
 
         ``RaftCore`` has already seen the message, but has only noted that the sender is alive.
         """
@@ -196,9 +180,6 @@ class Inbox:
                 snapshotter.transfer_tasks.put(partial(snapshotter.on_chunk, message))
             case SnapshotReply():
                 snapshotter.transfer_tasks.put(partial(snapshotter.on_reply, message))
-            case LegacyChunk() if message.sender == self._core.leader_id:
-                received_bytes = self._driver.legacy_chunks.add(message, self._driver.clock.now_s())
-                self._reply_to_legacy_chunk_locked(message.digest, received_bytes)
 
     def _on_hash_report_locked(self, report: HashReport) -> None:
         """Handle a message of the state hash comparison, and halt if this node's state differs.
@@ -237,7 +218,6 @@ class Inbox:
         """
         if request.term != self._core.term:
             return
-        self._subscribe_older_follower_locked(request)
         deadline_s = self._driver.tracker.deadline_s()
         answer = partial(self._send_read_index_reply, request)
         reader = PendingRequest(
@@ -260,7 +240,7 @@ class Inbox:
                 )
             )
 
-    # ---- Long messages, and legacy chunks (see ``raft/driver/legacy_chunks.py``) ----
+    # ---- Long messages -----------------------------------------------------------------------------
 
     def on_partial_message(self, member_id: MemberId) -> None:
         """Count a partly received long message as a sign of life from this peer.
@@ -268,13 +248,8 @@ class Inbox:
         If the peer is our leader, also tell it that this node is alive.
         """
         with self._driver.core_lock:
-            # A partial message from the leader normally resets our election timer, and we answer
-            # with a keepalive so that the leader does not step down. A leader of version 0.1.0 does
-            # not understand keepalives, and will soon step down. So let the timer run on for such a
-            # leader.
-            if not self._links.version_of(
-                member_id
-            ).is_protocol_1 and self._core.on_partial_message(member_id):
+            # A partial message from the leader resets our election timer.
+            if self._core.on_partial_message(member_id):
                 self._send_keepalive_locked()
 
     def _send_keepalive_locked(self) -> None:
@@ -283,31 +258,10 @@ class Inbox:
         This node can't answer the message before it is complete, and a leader that gets no answers
         steps down.
         """
-        if (
-            self._driver.clock.now_s()
-            >= self._keepalive_sent_s + self._driver.config.heartbeat_interval_s
-        ):
-            self._keepalive_sent_s = self._driver.clock.now_s()
-            self._reply_to_legacy_chunk_locked(NO_PAYLOAD, 0)
-
-    def _reply_to_legacy_chunk_locked(self, digest: bytes, size_bytes: int) -> None:
-        """Tell the leader how many bytes of the data with this digest have arrived."""
-        core = self._core
-        # The reply carries our term, so it must not be sent before that term is on disk. Skipping
-        # it is harmless, because the leader will send the chunk again.
+        core, now_s = self._core, self._driver.clock.now_s()
+        if now_s < self._keepalive_sent_s + self._driver.config.heartbeat_interval_s:
+            return
+        self._keepalive_sent_s = now_s
+        # The keepalive carries our term, so it must not be sent before that term is on disk.
         if core.leader_id not in (None, core.member_id) and core.is_term_durable:
-            ids = core.member_id, core.leader_id, core.term
-            self._links.put([LegacyChunkReply(*ids, digest, size_bytes, size_bytes)])
-
-    def _resolve_append_reference_locked(self, reference: AppendReference) -> AppendEntries:
-        """Rebuild an AppendEntries that an old-version leader has sent in two parts.
-
-        Such a leader first sends a large entry's data in chunks, and then ``reference``, an append
-        without the data. If the data is no longer buffered, return a plain heartbeat instead, and
-        tell the leader to send the data again.
-        """
-        data = self._driver.legacy_chunks.get(reference.digest, self._driver.clock.now_s())
-        if data is not None:
-            return reference.to_append(data)
-        self._reply_to_legacy_chunk_locked(reference.digest, 0)
-        return reference.without_entry()
+            self._links.put([Keepalive(core.member_id, core.leader_id, core.term)])

@@ -77,7 +77,7 @@ class Peers:
         """Send ``data`` to the application on every connected node, except a witness.
 
         ``level`` is the lowest application version (``PeerVersion.level``) that understands the
-        message. Older nodes are skipped.
+        message. Nodes of a lower level are skipped.
 
         Messages keep their order, but may be lost. With ``defer``, the message may stay queued
         until ``flush``. This method does not take the node's lock, so the caller may hold it.
@@ -122,7 +122,7 @@ class Peers:
         """Send an application message to one node. The message may be lost.
 
         ``level`` is the lowest application version (``PeerVersion.level``) that understands the
-        message. Return False, and send nothing, if the node is older than that. Do the same if our
+        message. Return False, and send nothing, if the node's level is lower. Do the same if our
         connection to the node, or its connection to us, is down.
         """
         link = self._links.get(member_id)

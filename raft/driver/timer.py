@@ -165,7 +165,6 @@ class Ticker:
         if driver.machine.parts.progress():
             driver.idleness.note_activity()
         self._eligibility.tick_locked(ticks)
-        driver.legacy_chunks.evict_expired(now_s)
         driver.after_change_locked()
         driver.tracker.tick(ticks, now_s)
         # Close the links to servers that are not members. There are three exceptions: the leader,

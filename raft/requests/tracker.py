@@ -620,17 +620,11 @@ class RequestTracker:
 
         On a leader that is not ready yet, for example just after its election, the read waits.
 
-        Raises NotLeaderError if the leader runs version 0.1.0, which has no ReadIndex requests.
         Raises NotLeaderError or NoLeaderError if this node refuses requests, for example because it
         is stopping. On the leader it may also raise BusyError or NoSpaceError, like ``read``.
         """
         core, self._has_had_requests = self._core, True
         self._check_can_serve()
-        asks_first = (
-            core.leader_id is not None and self._links.version_of(core.leader_id).is_protocol_1
-        )
-        if core.role is not Role.LEADER and asks_first:
-            raise core.not_leader_error()
         reader.term, reader.last_index, reader.cluster_ms = core.term, 0, None
         if core.role is Role.LEADER:
             with suppress(NoLeaderError):

@@ -35,8 +35,8 @@ from raft.core.membership import Identity
 
 IDENTITY_NAME = "identity.json"  # marks a directory as the data directory of a node
 FORMAT_VERSION = 2  # for identity.json and for segments; no release has version 1
-# A witness's identity.json has its own version, so that older releases refuse the directory. They
-# would otherwise mistake the witness for a node with an empty state.
+# A witness's identity.json has its own version, so that a program without witnesses refuses the
+# directory. It would otherwise mistake the witness for a node with an empty state.
 WITNESS_FORMAT_VERSION = 3
 _READ_BYTES = 4 << 20  # recovery reads a segment in chunks of this size
 SECTOR_BYTES = 512

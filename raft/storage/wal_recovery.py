@@ -82,7 +82,7 @@ class WalRecovery:
         # snapshot.
         self.obsolete: list[Path] = []
 
-        for path in directory.glob("ahead-*.tmp"):  # versions up to 0.5.0 may leave such files
+        for path in directory.glob("ahead-*.tmp"):  # left by protocols up to 6
             disk.unlink(path)
         headers = self._open_segments()
         for header in headers:

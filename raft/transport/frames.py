@@ -41,10 +41,8 @@ from raft.core.entries import (
 from raft.core.membership import MemberId, Membership
 from raft.core.messages import (
     DEFAULT_VERSION,
-    DIGEST_BYTES,
     FIRST_VERSION,
     AppendEntries,
-    AppendReference,
     AppendReply,
     AppMessage,
     ClockReport,
@@ -52,8 +50,7 @@ from raft.core.messages import (
     DiskSpace,
     DiskSpaceReport,
     HashReport,
-    LegacyChunk,
-    LegacyChunkReply,
+    Keepalive,
     Message,
     PeerVersion,
     Ping,
@@ -69,7 +66,6 @@ from raft.core.messages import (
     VoteReply,
     VoteRequest,
 )
-from raft.core.version import IMPLICIT_PROTOCOL_MAX
 
 FORMAT_VERSION: Final = 3
 FRAME_BYTES_MAX: Final = DATA_BYTES_MAX + (1 << 20)  # the largest entry, plus framing
@@ -89,10 +85,7 @@ class FrameError(Exception):
 
 
 class FrameType(IntEnum):
-    """The meaning of a frame's body. The number is the byte on the wire.
-
-    ``MESSAGES_BY_PROTOCOL`` in ``raft/core/messages.py`` says which versions support it.
-    """
+    """The meaning of a frame's body. The number is the byte on the wire."""
 
     HELLO = 1
     REFUSED = 2
@@ -105,9 +98,7 @@ class FrameType(IntEnum):
     SNAPSHOT_REPLY = 9
     TIMEOUT_NOW = 10
     CLOCK_REPORT = 11
-    LEGACY_CHUNK = 12
-    LEGACY_CHUNK_REPLY = 13
-    APPEND_REFERENCE = 14
+    KEEPALIVE = 13  # Protocols 4 to 6 used the numbers 12 and 14.
     READ_INDEX_REQUEST = 15
     READ_INDEX_REPLY = 16
     ADMIN_REQUEST = 17
@@ -174,8 +165,8 @@ _IDS = slice(6, _HEADER.size)  # the position of the cluster's, sender's and rec
 #
 #     <host><node_id> NUL <level> <version> <nonce> <proof> <protocol>
 #
-# Version 0.1.0 knows nothing from the NUL on, and reads all text after the host as the node_id.
-# Later versions below protocol 7 do not send <protocol>, and ignore it.
+# A Hello of protocol 1 ends before the NUL, and one below protocol 7 lacks <protocol>. Both are
+# decoded, so that the refusal can name the sender's version.
 _HELLO = struct.Struct(">8s?HB")
 _REFUSED = struct.Struct(">8s")  # the sender's boot id; the reason follows as text
 # Term, prev_index, prev_term, commit_index and round. The encoded entries follow.
@@ -183,19 +174,16 @@ _APPEND_ENTRIES = struct.Struct(">QQQQQ")
 _append_numbers = attrgetter("term", "prev_index", "prev_term", "commit_index", "round")
 _SNAPSHOT_CHUNK = struct.Struct(">QQQ?")  # term, snapshot_id, offset, is_last; the data follows
 _chunk_numbers = attrgetter("term", "snapshot_id", "offset", "is_last")
-# Term, digest, size_bytes and offset. The data follows.
-_LEGACY_CHUNK = struct.Struct(f">Q{DIGEST_BYTES}sQQ")
 _APP_MESSAGE = struct.Struct(">Q")  # the term; the application's data follows
 # The ``Proposal`` fields ``term``, ``boot``, ``stream``, ``number`` and ``admitted_index``, then
 # the number of commands. Next come the commands' lengths, and then the commands.
 _PROPOSAL = struct.Struct(">QQQQQI")
 _PING = struct.Struct(">QQQQH9?")  # a Ping's fields from ``term`` to ``reaches_all``
-# This byte is sent before a ping's padding if ``Ping.hears_leader`` is True. Older versions, which
-# lack that field, take it as part of the padding and ignore it.
+# This byte is sent before a ping's padding if ``Ping.hears_leader`` is True. A peer that lacks
+# that field takes it as part of the padding and ignores it.
 _HEARS_LEADER: Final = b"\x01"
 # In a PROPOSAL frame, this bit is set in a command's length if the command is an ``EntryChunk``.
 _IS_CHUNK: Final = 1 << 31
-_legacy_chunk_numbers = attrgetter("term", "digest", "size_bytes", "offset")
 
 
 class _NumericMessageCodec(NamedTuple):
@@ -230,13 +218,6 @@ def _enum_message_constructor(
     return make
 
 
-def _decode_append_reference(fields: Iterable[object]) -> AppendReference:
-    reference = AppendReference._make(fields)
-    if not reference.prev_term <= reference.entry_term <= reference.term:
-        raise ValueError(f"terms that do not follow each other: {reference}")
-    return reference
-
-
 _FIXED_BODIES = tuple(
     _NumericMessageCodec(frame_type, message, struct.Struct(layout), make)
     for frame_type, message, layout, make in (
@@ -252,18 +233,7 @@ _FIXED_BODIES = tuple(
             _enum_message_constructor(SnapshotOutcome, SnapshotReply),
         ),
         (FrameType.CLOCK_REPORT, ClockReport, ">QQQ?", ClockReport._make),
-        (
-            FrameType.LEGACY_CHUNK_REPLY,
-            LegacyChunkReply,
-            f">Q{DIGEST_BYTES}sQQ",
-            LegacyChunkReply._make,
-        ),
-        (
-            FrameType.APPEND_REFERENCE,
-            AppendReference,
-            f">QQQQ{DIGEST_BYTES}sQQ",
-            _decode_append_reference,
-        ),
+        (FrameType.KEEPALIVE, Keepalive, ">Q32x", Keepalive._make),  # Its last 32 bytes are zeros.
         (FrameType.READ_INDEX_REQUEST, ReadIndexRequest, ">QQ?", ReadIndexRequest._make),
         (FrameType.READ_INDEX_REPLY, ReadIndexReply, ">QQQQ", ReadIndexReply._make),
         (FrameType.COMMIT_SUBSCRIPTION, CommitSubscription, ">Q?", CommitSubscription._make),
@@ -322,9 +292,6 @@ def encode_message(cluster_id: str, message: Message) -> bytes:
     if isinstance(message, SnapshotChunk):
         numbers = _SNAPSHOT_CHUNK.pack(*_chunk_numbers(message))
         return _build_frame(FrameType.SNAPSHOT_CHUNK, ids, numbers, message.data)
-    if isinstance(message, LegacyChunk):
-        numbers = _LEGACY_CHUNK.pack(*_legacy_chunk_numbers(message))
-        return _build_frame(FrameType.LEGACY_CHUNK, ids, numbers, message.data)
     if isinstance(message, AppMessage):
         return _build_frame(
             FrameType.APP_MESSAGE, ids, _APP_MESSAGE.pack(message.term), message.data
@@ -436,12 +403,6 @@ class FrameDecoder:
                 )
                 data = bytes(frame[_HEADER.size + _SNAPSHOT_CHUNK.size :])
                 return SnapshotChunk(sender, to, term, snapshot_id, offset, data, is_last)
-            if frame_type == FrameType.LEGACY_CHUNK:
-                data = bytes(frame[_HEADER.size + _LEGACY_CHUNK.size :])
-                term, digest, size, offset = _LEGACY_CHUNK.unpack_from(frame, _HEADER.size)
-                if size > FRAME_BYTES_MAX or not data or offset + len(data) > size:
-                    raise ValueError(f"{len(data)} bytes at {offset} of {size}")
-                return LegacyChunk(sender, to, term, digest, size, offset, data)
             if frame_type == FrameType.APP_MESSAGE:
                 (term,) = _APP_MESSAGE.unpack_from(frame, _HEADER.size)
                 data = bytes(frame[_HEADER.size + _APP_MESSAGE.size :])
@@ -598,9 +559,7 @@ def _parse_version_and_auth(text: bytes) -> tuple[PeerVersion, str, str]:
     level, version, number, proof, protocol = (*_printable(text).split(" "), *[""] * 4)[:5]
     if not _is_number(level):
         return FIRST_VERSION, "", ""
-    effective_protocol = (
-        int(protocol) if _is_number(protocol) else min(int(level), IMPLICIT_PROTOCOL_MAX)
-    )
+    effective_protocol = int(protocol) if _is_number(protocol) else FIRST_VERSION.protocol
     return PeerVersion(int(level), version, effective_protocol), number, proof
 
 

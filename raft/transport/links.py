@@ -10,9 +10,6 @@ broke, its port refuses connections or another process answers there. Timeouts a
 Rule 4: that verdict may be wrong, because a firewall can refuse connections too. It is good enough
 to start an election, or to choose which peer to ask. Anything that is unsafe while the process
 lives must check ``PeerLinks.is_process_running``.
-Rule 5: a peer is never sent a message that its version can't decode, whichever component tries
-(``MESSAGES_BY_PROTOCOL`` in ``raft/core/messages.py``). Version 0.1.0 closes every connection on
-which it finds such a message.
 
 Each link has a thread, ``raft-peer-<node>``, which dials, does the handshake, and sends the data
 that would block. A thread that posts a message sends it directly if that does not block, because
@@ -236,9 +233,9 @@ class PeerLink:
     def put(self, message: Message) -> None:
         """Queue ``message`` for the next call of ``send``. This takes no lock.
 
-        The message is dropped if the link is down, or if the peer is too old to decode it.
+        The message is dropped if the link is down.
         """
-        if self._connection is not None and self.peer_version.supports(message):
+        if self._connection is not None:
             self._queue.append(message)
 
     @property
@@ -254,11 +251,8 @@ class PeerLink:
     def put_app_message(self, app_message: AppMessage) -> None:
         """Queue a message of the application, behind the earlier ones, for the next ``send``.
 
-        The message is dropped if the link is down, the queue is full, or the peer is too old to
-        decode it.
+        The message is dropped if the link is down or the queue is full.
         """
-        if not self.peer_version.supports(app_message):
-            return
         with self._app_messages_lock:
             if self._connection is None:
                 return

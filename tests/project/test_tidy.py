@@ -88,7 +88,7 @@ PURE: Final = (
     *("kvstore.persistence.disk_budget", "kvstore.persistence.rewrites", "kvstore.memory.eviction"),
     *("kvstore.feeds.pubsub", "kvstore.scripts.prefetch"),
     *("kvstore.bootstrap.bootstrap", "kvstore.bootstrap.bootstrap_answers"),
-    *("raft.transport.frames", "raft.driver.legacy_chunks"),
+    "raft.transport.frames",
 )
 NOT_PURE: Final = (
     # These store state on disk.
@@ -114,7 +114,6 @@ IMPURE_ALLOWED = {
     ("kvstore.state.local.local_state", "threading"),  # locks node-local subscriptions
     ("kvstore.health.node_checks", "datetime"),  # to format a given time
     ("raft.core.membership", "secrets"),  # for new_id(), which no pure module may call (see below)
-    ("raft.driver.legacy_chunks", "io"),  # for BytesIO, which returns its content without a copy
     ("kvstore.state.entry_payload", "io"),  # for BytesIO, which cuts bytes into pieces in C
     ("raft.core.consensus", "random"),  # only for type annotations
     ("kvstore.memory.eviction", "random"),

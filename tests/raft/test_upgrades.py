@@ -1,4 +1,4 @@
-"""Tests rolling upgrades of programs that use ``raft.Replica``, from each released version."""
+"""Tests rolling upgrades of programs that use ``raft.Replica``, and upgrades of all nodes at once."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from raft.core.version import CHUNKS_PROTOCOL
+from raft.core.version import PEER_PROTOCOL_MIN
 from tests.raft.support.ports import find_free_ports
 from tests.raft.support.released import RELEASED, older_tree, sampled
 from tests.raft.support.root import ROOT
@@ -44,6 +44,8 @@ for line in sys.stdin:
         print(type(error).__name__, error, flush=True)
 """
 LONG_BYTES: Final = 3 << 20
+PEERS: Final = [version for version, each in RELEASED.items() if each.protocol >= PEER_PROTOCOL_MIN]
+TOO_OLD: Final = [version for version in [*RELEASED][1:] if version not in PEERS]
 
 
 class Nodes:
@@ -65,6 +67,13 @@ class Nodes:
             text=True,
         )
         assert self.ask(number, "raft.__file__").startswith(str(tree))
+
+    def found(self, tree: Path) -> None:
+        """Start a cluster of three voters."""
+        for number in range(3):
+            self.start(number, tree)
+            eventually(lambda: self.add(number) == "None", "it is let in")  # noqa: B023
+        eventually(lambda: self.ask(0, "replica.status().voters") == "3", "all vote")
 
     def kill(self, number: int) -> None:
         with self.running.pop(number) as process:
@@ -105,17 +114,13 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
         nodes.kill(number)
 
 
-@pytest.mark.parametrize("version", sampled([*RELEASED][1:]))
-def test_rolling_upgrade_from_each_released_version_works(
+@pytest.mark.parametrize("version", sampled(PEERS))
+def test_rolling_upgrade_from_each_release_of_this_protocol_works(
     nodes: Nodes, tmp_path: Path, version: str
 ) -> None:
     """Old and new versions must follow each other's leaders, and read each other's snapshots."""
     old = older_tree(tmp_path / "old", version)
-    is_older_protocol = RELEASED[version].level < CHUNKS_PROTOCOL
-    for number in range(3):
-        nodes.start(number, old)
-        eventually(lambda: nodes.add(number) == "None", "it is let in")  # noqa: B023
-    eventually(lambda: nodes.ask(0, "replica.status().voters") == "3", "all vote")
+    nodes.found(old)
 
     for number in (1, 0, 2):
         nodes.kill(number)
@@ -128,9 +133,7 @@ def test_rolling_upgrade_from_each_released_version_works(
         nodes.start(number, ROOT)
         nodes.propose(leader, 1)
         if number == 1:
-            is_refused = nodes.ask(1, "replica.propose(b'')").startswith("NotLeaderError")
-            assert is_refused == is_older_protocol
-            # A node can be downgraded as long as some other node still runs the old version.
+            nodes.propose(1, 1)
             nodes.ask(1, "replica.close()")
             nodes.kill(1)
             nodes.start(1, old)
@@ -142,4 +145,30 @@ def test_rolling_upgrade_from_each_released_version_works(
         eventually(lambda: nodes.ask(number, "replica._machine.protocol") == "7", "all agree")  # noqa: B023
         nodes.propose(number, LONG_BYTES)
     nodes.start(3, old)
-    assert ("is too old" in nodes.add(3)) == is_older_protocol
+    assert nodes.add(3) == "None"
+
+
+@pytest.mark.parametrize("version", sampled(TOO_OLD, in_ci=TOO_OLD[:1]))
+def test_cluster_of_a_lower_protocol_is_upgraded_all_at_once(
+    nodes: Nodes, tmp_path: Path, version: str
+) -> None:
+    """Two nodes serve without the third, which is refused until it is upgraded too."""
+    old = older_tree(tmp_path / "old", version)
+    nodes.found(old)
+    for size_bytes in (60_000, 60_000, 1):
+        nodes.propose(nodes.leader(), size_bytes)
+    for number in range(3):
+        nodes.kill(number)
+
+    for number in (1, 2):
+        nodes.start(number, ROOT)
+    for number in (1, 2):
+        nodes.propose(number, LONG_BYTES)
+    nodes.start(0, old)
+    eventually(lambda: "stop all nodes" in nodes.ask(1, "replica.status()"), "it is refused")
+    nodes.kill(0)
+    nodes.start(0, ROOT)
+    nodes.propose(nodes.leader(), 1)
+
+    nodes.start(3, old)
+    assert "stop all nodes" in nodes.add(3)

@@ -88,14 +88,13 @@ def test_waiting_node_says_if_other_machines_cannot_reach_it(flags, host, there,
         ({ALIAS: ME, THERE: OTHER}, 2, ""),
         ({THERE: OTHER, ELSEWHERE: OTHER}, 3, "so far there is only node1, node2"),
         ({THERE: RESTORER}, 2, "waiting for node2 to create"),
-        ({THERE: replace(OTHER, backup=None)}, 2, ""),
         ({THERE: replace(OTHER, known=(ELSEWHERE,))}, 2, "waiting for 10.0.0.3:6379, where"),
         ({THERE: UnidentifiedNode("another secret")}, 0, "10.0.0.2:6379 says: another secret"),
     ],
     ids=[
         *("alone", "all are there", "one is silent", "too few", "no founder", "not the first"),
         *("first, but joins only", "namesakes", "one-way", "itself", "one node at two addresses"),
-        *("backup", "older version", "named by another", "unidentified"),
+        *("backup", "named by another", "unidentified"),
     ],
 )
 def test_node_waits_and_says_why_while_another_node_might_bootstrap(answers, expected, objection):
@@ -285,15 +284,14 @@ def test_node_postpones_restoring_a_backup_while_a_peer_is_unresponsive():
     assert isinstance(next_round(node(ALONE, files=MONDAY), {THERE: Silence.HUNG}), Wait)
 
 
-@pytest.mark.parametrize(("backup", "text"), [("tuesday", "a different backup"), (None, "version")])
-def test_restore_is_refused_if_the_nodes_do_not_agree_on_the_backup_file(backup, text):
-    bootstrap, answers = node(EXPECT, files=MONDAY), {THERE: replace(RESTORER, backup=backup)}
+def test_restore_is_refused_if_the_nodes_do_not_agree_on_the_backup_file():
+    bootstrap, answers = node(EXPECT, files=MONDAY), {THERE: replace(RESTORER, backup="tuesday")}
     assert isinstance(decide(bootstrap, answers), Wait)
 
     action = next_round(bootstrap, answers, elapsed_s=BACKUPS_DIFFER_S)
 
     assert isinstance(action, Refuse)
-    assert text in action.reason
+    assert "a different backup" in action.reason
 
 
 def test_restore_proceeds_if_the_nodes_disagree_on_the_backup_only_briefly():

@@ -15,10 +15,9 @@ import pytest
 from kvstore.bootstrap import admin_client, joining
 from kvstore.bootstrap.admin_client import AdminClient, request_as_client
 from kvstore.bootstrap.bootstrap import Disk, Found, Restore
-from kvstore.bootstrap.bootstrap_answers import Silence, UnjoinedNode
+from kvstore.bootstrap.bootstrap_answers import Silence
 from kvstore.bootstrap.joining import JoinError, await_decision, load_or_create_identity
 from kvstore.bootstrap.unjoined_listener import UnjoinedNodeListener
-from kvstore.errors import AccessError
 from kvstore.server_commands.admin_commands import update_member_address
 from kvstore.settings.address import Address
 from kvstore.settings.parsing import parse_settings
@@ -106,7 +105,7 @@ def test_deeply_nested_json_reply_from_a_peer_is_ignored() -> None:
         thread.join()
 
 
-def test_error_suggests_a_flag_when_an_older_node_cannot_authenticate_a_joining_node() -> None:
+def test_joining_node_that_meets_a_node_of_protocol_1_names_the_upgrade_step() -> None:
     """If the refusal were taken for silence, this node might bootstrap a second cluster."""
     here = "127.0.0.1", 0
     with socket.create_server(here) as clients, socket.create_server(here) as peers:
@@ -131,8 +130,7 @@ def test_error_suggests_a_flag_when_an_older_node_cannot_authenticate_a_joining_
         thread.join()
 
     assert output is not None
-    assert output["code"] == AccessError.code
-    assert "--access-optional" in str(output["message"])
+    assert "stop all nodes" in str(output["message"])
 
 
 def test_status_of_a_joining_node_reports_its_unusable_certificate() -> None:
@@ -173,14 +171,6 @@ def test_joining_node_can_tell_a_closed_port_from_a_hung_process(monkeypatch):
         assert request_as_client(there.getsockname(), "STATUS") is Silence.REFUSED
         there.listen()
         assert request_as_client(there.getsockname(), "STATUS") is Silence.HUNG
-
-
-def test_bootstrap_reply_from_version_0_9_0_parses_without_the_backup_field():
-    waiter = {"node_id": "n", "boot_id": "b", "may_found": True, "restores": True, "heard": ["a"]}
-
-    found = UnjoinedNode.from_reply({"waiter": {**waiter, "known": [[*THERE]]}}, "m")
-
-    assert found == UnjoinedNode("n", "m", "b", True, (THERE,), ("a",), restores=True, backup=None)
 
 
 # ---- A restore -----------------------------------------------------------------------------------

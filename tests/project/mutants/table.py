@@ -1538,20 +1538,12 @@ MUTANTS: Final = (
         "tests/raft/core/test_early_failover.py::test_failure_detector_waits_longer_for_a_leader_that_was_recently_slow",
     ),
     Mutant(
-        "old-leader-suspected",
-        "a leader whose version has no pings is given up",
-        "raft/core/failure_detector.py",
-        "        return [each for each in self._core.membership.voters if each != me and each not in old]\n",
-        "        return [each for each in self._core.membership.voters if each != me or each in old]\n",
-        "tests/raft/core/test_early_failover.py::test_leader_of_an_older_version_is_replaced_only_after_the_election_timeout",
-    ),
-    Mutant(
         "early-failover-always-on",
         "the setting does not stop early elections",
         "raft/core/failure_detector.py",
         "        if leader is None or has_committed or not core.config.early_failover:\n",
         "        if leader is None or has_committed:\n",
-        "tests/raft/core/test_early_failover.py::test_leader_of_an_older_version_is_replaced_only_after_the_election_timeout",
+        "tests/raft/core/test_early_failover.py::test_leader_is_replaced_only_after_the_election_timeout_without_early_failover",
     ),
     Mutant(
         "stalled-log-unnoticed",

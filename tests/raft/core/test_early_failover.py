@@ -41,7 +41,6 @@ def stall_unnoticed(cluster: TimedCluster, seconds: float) -> None:
         {"witness": "c"},
         {"witness": "b", "clients": "c"},
         {"learners": "d", "clients": "d"},
-        {"voters": "abcde", "old": "e"},
     ],
     ids=str,
 )
@@ -57,13 +56,11 @@ def test_silent_leader_is_replaced_in_under_a_second(
     assert cluster.term == 2
 
 
-@pytest.mark.parametrize(
-    "setup", [{"clients": ""}, {"early_failover": False}, {"old": "a"}], ids=str
-)
-def test_leader_of_an_older_version_is_replaced_only_after_the_election_timeout(
+@pytest.mark.parametrize("setup", [{"clients": ""}, {"early_failover": False}], ids=str)
+def test_leader_is_replaced_only_after_the_election_timeout_without_early_failover(
     setup: dict[str, Any],
 ) -> None:
-    """Early failover is also off in an idle cluster, and if the setting disables it."""
+    """Early failover is off in an idle cluster, and if the setting disables it."""
     cluster = TimedCluster(**setup)
     cluster.run(2)
     assert cluster.is_undisturbed
@@ -396,10 +393,10 @@ def test_failure_detector_sends_nothing_while_the_cluster_is_idle() -> None:
     assert cluster.pings == []
 
 
-def test_pings_go_only_to_voters_whose_version_supports_them() -> None:
-    cluster = TimedCluster(learners="d", old="c")
+def test_pings_go_only_to_voters() -> None:
+    cluster = TimedCluster(learners="d")
 
-    assert {ping.to for ping in cluster.pings if not ping.is_answer} == {*"ab"}
+    assert {ping.to for ping in cluster.pings if not ping.is_answer} == {*"abc"}
     assert {ping.padding for ping in cluster.pings} == {b"", PADDING}
 
 

@@ -7,10 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from raft.core.messages import PeerVersion
 from tests.raft.support.clock import SteppedClock
 from tests.raft.support.trio import ENDLESS, Server, Trio
-from tests.raft.support.waits import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -66,18 +64,3 @@ def test_follower_can_ask_the_leader_to_send_commits_to_everyone_immediately(tri
     trio.others(leader)[0].node.replicate_promptly()
 
     write_and_await(leader, *trio.others(leader))
-
-
-def test_follower_of_an_older_version_learns_of_commits_immediately_after_a_read(
-    trio: Trio,
-) -> None:
-    leader = trio.leader()
-    older = trio.others(leader)[0]
-    member_id, links = older.member.member_id, leader.driver.links
-    eventually(lambda: member_id in links.connected, "it has dialled the leader")
-    with leader.driver.lock:
-        links.versions[member_id] = PeerVersion(1, "0.8.0", 8)
-
-    older.node.read_barrier(forward_to_leader=True)
-
-    write_and_await(leader, older)

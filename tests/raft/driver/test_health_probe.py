@@ -9,8 +9,6 @@ import pytest
 
 from raft.core.failure_detector import LocalHealth
 from raft.core.limits import STEP_S_MAX
-from raft.core.messages import PeerVersion
-from raft.core.version import PINGS_PROTOCOL
 from raft.driver.driver import Driver
 from raft.driver.health_probe import (
     BUSY_BYTES_PER_S,
@@ -90,14 +88,10 @@ def test_node_reports_itself_as_busy_when_its_state_machine_starts_long_work(nod
     assert node.after(0, 0).is_in_long_work
 
 
-def test_health_check_lists_disconnected_and_outdated_peers(node: Node) -> None:
+def test_health_check_lists_disconnected_peers(node: Node) -> None:
     node.driver.links.items = {"b": Mock(is_up=True), "c": Mock(is_up=False)}.items
     node.driver.down_links_locked = lambda: Driver.down_links_locked(node.driver)
-    node.driver.links.versions = {
-        "b": PeerVersion(1, "old", PINGS_PROTOCOL - 1),
-        "c": PeerVersion(1, "new", PINGS_PROTOCOL),
-    }
 
     health = node.after(0, 0)
 
-    assert (health.down_links, health.old_peers) == (["c"], ["b"])
+    assert health.down_links == ["c"]

@@ -6,7 +6,7 @@ import pytest
 
 from raft.core.consensus import RaftCore
 from raft.core.leadership import SUBSCRIPTION_TICKS
-from raft.core.messages import AppendEntries, CommitSubscription, PeerVersion
+from raft.core.messages import AppendEntries, CommitSubscription
 from raft.requests.commit_subscription import CommitSubscriber
 from tests.raft.support.raft_servers import lead, server
 
@@ -65,7 +65,3 @@ def test_follower_asks_for_commit_notifications_as_soon_as_a_leader_is_known() -
 
 def test_leader_does_not_ask_itself_to_be_notified_of_commits() -> None:
     assert not CommitSubscriber(lead(server("a", "abc"))).expect_commits()
-
-
-def test_leader_of_an_older_version_is_not_asked_to_send_commit_notifications() -> None:
-    assert not PeerVersion(9, "0.8.0", 8).supports(CommitSubscription("a", "b", 3))

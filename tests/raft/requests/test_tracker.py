@@ -33,7 +33,7 @@ class Leader:
             config=NodeConfig().in_ticks(),
         )
         self.applier = SimpleNamespace(applied_index=0, halt_reason="")
-        self.machine = SimpleNamespace(may_refuse_others=STOP.__eq__, refuses=False)
+        self.machine = SimpleNamespace(may_refuse_others=STOP.__eq__, refuses=False, level=1)
         self.machine.may_refuse = partial(StateMachine.may_refuse, self.machine)
         self.tracker = RequestTracker(
             NodeConfig(0.2, 0.8, 1.2, async_replication=True),

@@ -32,12 +32,11 @@ class TimedCluster:
         learners: str = "",
         witness: str = "",
         clients: str = "b",
-        old: str = "",
         delay_ms: int = 1,
         seed: int = 0,
         **settings: Any,
     ) -> None:
-        """``old`` names servers too old to support pings. ``settings`` go to ``RaftConfig``."""
+        """``settings`` go to ``RaftConfig``."""
         config = replace(NodeConfig().in_ticks(), **settings)
         members = membership(voters, witness=witness)
         for name in learners:
@@ -49,7 +48,7 @@ class TimedCluster:
         self.clients = clients  # the servers that have pending client requests
         self.has_writes = False  # if True, the leader appends an entry at each step
         self.pipelines = True
-        self.local = {name: LocalHealth(old_peers=[*old]) for name in self.cores}
+        self.local = {name: LocalHealth() for name in self.cores}
         self.cuts: set[tuple[MemberId, MemberId]] = set()  # (sender, receiver) of each cut link
         self.slow_ms: dict[MemberId, int] = {}  # extra delay of messages from or to a server
         self.frozen = ""  # servers that are suspended, as by SIGSTOP; their messages queue up
@@ -57,7 +56,7 @@ class TimedCluster:
         self.events: list[str] = []  # the log lines of all cores
         self.pings: list[Ping] = []  # every ping sent so far
         self.now_ms = 0
-        self._old, self._delay_ms, self._tick_ms = old, delay_ms, config.tick_ms
+        self._delay_ms, self._tick_ms = delay_ms, config.tick_ms
         self._in_flight: list[tuple[int, int, Message]] = []
         self._order = count()
         self._unread: list[Message] = []
@@ -147,9 +146,8 @@ class TimedCluster:
         if core.is_serving_leader or not core.is_writing:
             for _ in range(ticks):
                 core.tick()
-        if name not in self._old:
-            local = self.local[name]._replace(has_requests=name in self.clients)
-            core.monitor(ticks, self.now_ms, local)
+        local = self.local[name]._replace(has_requests=name in self.clients)
+        core.monitor(ticks, self.now_ms, local)
         if self.has_writes and core.is_serving_leader and core.leadership.transferee is None:
             core.propose([b"write"])
         core.check_invariants()
@@ -196,6 +194,6 @@ class TimedCluster:
             return
         if not isinstance(message, Ping):
             core.step(message)
-        elif message.to not in self._old:
+        else:
             core.on_ping(message, self.now_ms)
         self.flush(core)

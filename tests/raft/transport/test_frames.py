@@ -18,9 +18,7 @@ from raft.core.entries import DATA_BYTES_MAX, Entry, EntryChunk, EntryKind
 from raft.core.membership import Membership
 from raft.core.messages import (
     FIRST_VERSION,
-    NO_PAYLOAD,
     AppendEntries,
-    AppendReference,
     AppendReply,
     AppMessage,
     ClockReport,
@@ -28,8 +26,7 @@ from raft.core.messages import (
     DiskSpace,
     DiskSpaceReport,
     HashReport,
-    LegacyChunk,
-    LegacyChunkReply,
+    Keepalive,
     Message,
     PeerVersion,
     Ping,
@@ -62,7 +59,6 @@ from raft.transport.frames import (
 CLUSTER, A, B, C = "c1" * 8, "0a" * 8, "0b" * 8, "0c" * 8
 
 HIGH = 2**64 - 1
-DIGEST = b"digest".ljust(16)
 
 # The numbers are maximal or distinct, so that a truncated or swapped field is noticed.
 MESSAGES: list[Message] = [
@@ -95,9 +91,7 @@ MESSAGES: list[Message] = [
     SnapshotChunk(A, B, 4, HIGH, HIGH - 1, b"\x00state", True),
     SnapshotReply(A, B, 4, HIGH, HIGH - 1, SnapshotOutcome.INSTALLED),
     ClockReport(A, B, 4, HIGH, HIGH - 1, True),
-    LegacyChunk(A, B, 4, DIGEST, FRAME_BYTES_MAX, FRAME_BYTES_MAX - 5, b"\x00data"),
-    LegacyChunkReply(A, B, 4, NO_PAYLOAD, HIGH, HIGH - 1),
-    AppendReference(A, B, TERM_MAX, HIGH, 2, TERM_MAX - 1, DIGEST, HIGH - 1, HIGH - 2),
+    Keepalive(A, B, 4),
     Proposal(A, B, TERM_MAX, HIGH, HIGH - 1, HIGH - 2, (b"one", b"", b"\x00three"), HIGH - 3),
     Proposal(A, B, 4, 1, 2, 0, ()),
     ProposalReply(A, B, TERM_MAX, HIGH, HIGH - 1, HIGH - 2, RejectReason.NO_SPACE),
@@ -191,11 +185,6 @@ def entries_after(prev_index: int, prev_term: int, *entries: Entry) -> AppendEnt
         ),
         (entries_after(7, 4), "term 4 from a leader of term 3"),
         (entries_after(7, 2, Entry(8, 3, EntryKind.MEMBERSHIP, b"[{}]")), "not a membership"),
-        (LegacyChunk(A, B, 4, NO_PAYLOAD, FRAME_BYTES_MAX + 1, 0, b"x"), "body is wrong"),
-        (LegacyChunk(A, B, 4, NO_PAYLOAD, 9, 9, b"x"), "body is wrong"),
-        (LegacyChunk(A, B, 4, NO_PAYLOAD, 9, 0, b""), "body is wrong"),
-        (AppendReference(A, B, 4, 7, 3, 2, NO_PAYLOAD, 6, 11), "body is wrong"),
-        (AppendReference(A, B, 4, 7, 3, 5, NO_PAYLOAD, 6, 11), "body is wrong"),
     ],
 )
 def test_frame_decoder_rejects_messages_with_impossible_values(lie: Message, message: str) -> None:
@@ -357,14 +346,9 @@ def test_text_in_a_handshake_is_sanitized_for_logging(
     assert len(encode_handshake(refused)) <= HANDSHAKE_BYTES_MAX
 
 
-@pytest.mark.parametrize(
-    ("version", "protocol"), [("4 0.4.0", 4), ("6 0.5.0 ab cd", 6), ("9 1.0", 6)]
-)
-def test_protocol_version_is_inferred_if_an_old_peer_does_not_send_it(
-    version: str, protocol: int
-) -> None:
-    """Up to release 0.5.0, one number served as both the feature level and the protocol version."""
-    assert frames._parse_version_and_auth(version.encode())[0].protocol == protocol
+@pytest.mark.parametrize("version", ["4 0.4.0", "6 0.5.0 ab cd", "9 1.0"])
+def test_hello_without_a_protocol_counts_as_the_lowest(version: str) -> None:
+    assert frames._parse_version_and_auth(version.encode())[0].protocol == FIRST_VERSION.protocol
 
 
 def test_piece_of_a_large_write_is_not_mistaken_for_a_whole_command() -> None:

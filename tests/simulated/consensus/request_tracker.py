@@ -14,21 +14,19 @@ from typing import TYPE_CHECKING, Any
 from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch, encode_payload, with_timestamp
 from kvstore.state.internal_entries import purge_request
-from kvstore.version import CHUNKS_LEVEL, OLDEST_PEER
+from kvstore.version import OLDEST_PEER
 from raft.core.chunks import ChunkAssembler, ChunkOutcome
 from raft.core.entries import Entry
-from raft.core.membership import MemberId
 from raft.core.messages import (
-    FIRST_VERSION,
     CommitSubscription,
     DiskSpace,
     Message,
-    PeerVersion,
     Proposal,
     ProposalReply,
     ReadIndexReply,
 )
 from raft.core.ready import Role
+from raft.core.version import CHUNKS_PROTOCOL
 from raft.requests.pending import PendingRequest
 from raft.requests.tracker import RequestTracker
 from raft.util.clock import Clock
@@ -52,15 +50,11 @@ class SimLinks:
             self._cluster.counts[f"sent: {type(message).__name__}"] += 1
             self._cluster.send(self._server, message)
 
-    def version_of(self, member_id: MemberId) -> PeerVersion:
-        """Return a peer's version. Assume the oldest version for a peer that has not connected."""
-        peer = self._server.met.get(member_id)
-        return peer.program.program if peer else FIRST_VERSION
-
 
 class SimMachine:
     """Stands in for a node's state machine, as far as ``RequestTracker`` uses it."""
 
+    protocol = CHUNKS_PROTOCOL
     stamped = staticmethod(with_timestamp)
 
     def __init__(self, server: SimServer) -> None:
@@ -77,10 +71,6 @@ class SimMachine:
     @property
     def level(self) -> int:
         return self._server.store.cluster_level.level
-
-    @property
-    def protocol(self) -> int:
-        return min(self._server.store.cluster_level.level, CHUNKS_LEVEL)
 
     @property
     def parts(self) -> ChunkAssembler:
