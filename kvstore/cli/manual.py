@@ -159,7 +159,7 @@ def _best_of_each_meaning(found: Sequence[Section], query: str) -> list[Section]
     for at, section in enumerate(found):
         if not _is_secondary(section) and all(at in match for match in matches):
             shown = by_page.setdefault(section.page, section)
-            if shown is not found[0] and shown.text in section.with_subsections:
+            if shown is not found[0] and shown.with_subsections in section.with_subsections:
                 by_page[section.page] = section
     return [*by_page.values()][:SHOWN_SECTIONS_MAX]
 
