@@ -93,7 +93,7 @@ def _entries(text: str, numbers: range) -> list[bytes]:
     """Encode the command with each of these numbers as the payloads of log entries."""
     writes = [(NO_ENVELOPE, text.format(n=n, new=ELEMENTS + n).encode().split()) for n in numbers]
     return [
-        encode_batch(NOW_MS + numbers[at], writes[at : at + ENTRY_COMMANDS], PROGRAM.level)
+        encode_batch(NOW_MS + numbers[at], writes[at : at + ENTRY_COMMANDS])
         for at in range(0, len(writes), ENTRY_COMMANDS)
     ]
 

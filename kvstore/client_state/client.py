@@ -289,16 +289,6 @@ class Client:
         return self.wire_protocol != "lines" and self.service.serves_as_secondary
 
     @property
-    def may_be_served_by_any_node(self) -> bool:
-        """Whether a secondary may serve this client, or might once the node has started.
-
-        Just after its start, a node does not know yet whether secondaries may serve clients.
-        """
-        return self.is_served_by_any_node or (
-            self.wire_protocol != "lines" and self.service.is_starting
-        )
-
-    @property
     def is_blocked(self) -> bool:
         """Whether the client waits in a blocking command or WAIT, or is held by CLIENT PAUSE."""
         return self.command_state >= PAUSED or self.blocked is not None

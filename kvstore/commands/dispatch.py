@@ -163,9 +163,8 @@ def _simple_kind_of(spec: CommandSpec) -> str:
         return ""
     if "write" in spec.flags:
         return "write"
-    # A command added in a later version (``spec.level`` above 1) is allowed only once all members
-    # support it. The fast path checks that only for writes, so such reads must take the normal
-    # path.
+    # A command that names a level is allowed only once all members support it. The fast path checks
+    # that only for writes, so such reads must take the normal path.
     return "read" if spec.is_brief_read and spec.level == 1 else ""
 
 

@@ -26,7 +26,7 @@ from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS, validate_eval_numkeys
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.unsupported_commands import module_hint
-from kvstore.version import REDIS_8_8_LEVEL
+from kvstore.version import PROGRAM
 
 # The modules that declare the commands on keys. HELP and the docs list them in this order.
 _MODULES: Final = (
@@ -55,8 +55,8 @@ SPECS_BY_NAME: Final = {
     name: row for row in TABLE for name in (row.name.encode(), row.name.lower().encode())
 }
 # From this cluster level (feature version) on, all commands and options are available.
-# REDIS_8_8_LEVEL is the level of the newest options.
-COMMANDS_LEVEL: Final = max(REDIS_8_8_LEVEL, *(row.level for row in TABLE))
+# ``level_of`` can't be asked without a request, so assume that it may need the newest level.
+COMMANDS_LEVEL: Final = max(PROGRAM.level if row.level_of else row.level for row in TABLE)
 
 
 def lookup(argv: Argv) -> CommandSpec:

@@ -10,7 +10,8 @@ A connection ends in one of these ways. In the first three, received requests ar
 1. The client sends QUIT or closes its side. A waiting BLPOP or the like is cancelled, so that the
    next element goes to another client.
 2. The client violates the protocol. The error is the last reply.
-3. This node steps down or stops: ``stop_reading``. The client then looks for the new primary.
+3. This node stops, or it steps down and only the primary may serve the client: ``stop_reading``.
+   The client then looks for another node.
 4. The client is gone, by the rules of ``kvstore/system/keepalive.py``.
 5. The client stalls for STALL_S, in mid-request or with a reply unread. A subscriber may leave its
    messages unread for longer. A reply with a popped element has its own limit

@@ -34,9 +34,8 @@ from kvstore.data.zset.sorted_set import require_sorted_set
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.protocol.arguments import INT64_MAX, Expiry, parse_expiry, parse_int, syntax_error
 from kvstore.protocol.replies import OK, Argv, Reply
-from kvstore.version import BLOCKS_LEVEL, NEW_DUMPS_LEVEL, USERS_LEVEL
 
-commands: Final = CommandGroup("generic", level=6)
+commands: Final = CommandGroup("generic")
 
 VERSION: Final = 10  # the RDB version that Redis 7.0 writes
 # Dumps are limited, because every node stalls while it parses one: about 30 ms per MiB.
@@ -46,11 +45,6 @@ _MEMORY_FACTOR: Final = 4  # a stored value takes less than this many times the 
 # hold the store lock.
 _ELEMENT_BYTES: Final = 32
 _TRAILER_BYTES: Final = 10
-# The largest string dump that RESTORE accepts while some members still run version 0.4.0.
-OLD_DUMP_BYTES_MAX: Final = 1024 * 1024
-# The highest RDB type code (a dump's first byte) that nodes of version 0.5.0 can read. RESTORE of a
-# higher type has to wait until all members are upgraded.
-LAST_OLD_DUMP_TYPE: Final = b"\x19"
 RESTORE_COMMANDS: Final = frozenset(("RESTORE", "RESTORE-ASKING"))
 # KeyDB, a fork of Redis, adds a timestamp to its dumps: these bytes and a number, right after the
 # value.
@@ -94,8 +88,8 @@ def check_dump(data: bytes) -> None:
 def without_keydb_stamp(argv: Argv) -> Argv:
     """Return a RESTORE command without the timestamp that KeyDB, a Redis fork, adds to its dumps.
 
-    The command must have been validated. The timestamp must not get into the log, because members
-    of older versions can't parse it, and would halt at that entry.
+    The command must have been validated. The timestamp must not get into the log, because the
+    parser that applies an entry does not accept it, and the nodes would halt there.
     """
     data = argv[3]
     if _KEYDB_STAMP not in data[-_KEYDB_TAIL_BYTES_MAX:]:
@@ -247,22 +241,11 @@ def check_restore(argv: Argv) -> None:
     check_dump(argv[3])
 
 
-def _cluster_level_for_restore(argv: Argv) -> int:
-    """Return the cluster level (feature version) that this RESTORE needs, given its dump's type."""
-    kind = argv[3][:1]
-    if argv[0].upper() == b"RESTORE" and kind == b"\0" and len(argv[3]) <= OLD_DUMP_BYTES_MAX:
-        # A dump of type 0 holds a string. Even members that are too old to support collections can
-        # restore it.
-        return USERS_LEVEL
-    return NEW_DUMPS_LEVEL if kind > LAST_OLD_DUMP_TYPE else BLOCKS_LEVEL
-
-
 @commands.write(
     "RESTORE key ttl dump [REPLACE|ABSTTL|IDLETIME seconds|FREQ frequency ...]",
     "2.6.0 resp amplifies: OW update",
     parse_restore,
     check=check_restore,
-    level_of=_cluster_level_for_restore,
     # Assume the worst, because any dump may contain absolute expiries.
     has_absolute_expiry=lambda argv: True,
     extra_categories="dangerous",
@@ -272,7 +255,6 @@ def _cluster_level_for_restore(argv: Argv) -> int:
     "3.0.0 resp amplifies: OW update",
     parse_restore,
     check=check_restore,
-    level_of=_cluster_level_for_restore,
     has_absolute_expiry=lambda argv: True,  # a dump may hold absolute expiries
     extra_categories="dangerous",
 )

@@ -237,7 +237,7 @@ def memory(keys: Keyspace, argv: Argv) -> Reply:
 # ---- Moving and copying ------------------------------------------------------------------------
 
 
-@commands.write("RENAME key new-key", "1.0.0 allow_oom: RW access delete, OW update", level=4)
+@commands.write("RENAME key new-key", "1.0.0 allow_oom: RW access delete, OW update")
 def rename(keys: Keyspace, key: bytes, new_key: bytes) -> Reply:
     """Renames a key. Replaces the new name if it exists."""
     if new_key != key and keys.get(key) is not None:
@@ -246,9 +246,7 @@ def rename(keys: Keyspace, key: bytes, new_key: bytes) -> Reply:
     return OK
 
 
-@commands.write(
-    "RENAMENX key new-key", "1.0.0 fast allow_oom: RW access delete, OW insert", level=4
-)
+@commands.write("RENAMENX key new-key", "1.0.0 fast allow_oom: RW access delete, OW insert")
 def renamenx(keys: Keyspace, key: bytes, new_key: bytes) -> Reply:
     """Renames a key if the new name does not exist. Returns 1 or 0."""
     if keys.get(key) is not None and keys.get(new_key) is not None:
@@ -294,7 +292,6 @@ def parse_copy(argv: Argv) -> CopyOptions:
     "COPY key new-key [DB index] [REPLACE]",
     "6.2.0 amplifies: RO access, OW update",
     parse_copy,
-    level=4,
 )
 def copy(keys: Keyspace, key: bytes, new_key: bytes, options: CopyOptions) -> Reply:
     """Copies a key if the new one does not exist. Returns 1 or 0."""
@@ -324,7 +321,7 @@ def parse_move(argv: Argv) -> int:
     return parse_database(argv[2])
 
 
-@commands.write("MOVE key index", "1.0.0 fast allow_oom", parse_move, level=4)
+@commands.write("MOVE key index", "1.0.0 fast allow_oom", parse_move)
 def move(keys: Keyspace, key: bytes, number: int) -> Reply:
     """Moves a key to another database if it does not exist there. Returns 1 or 0."""
     target = _parse_database_index(keys, number)
@@ -372,7 +369,6 @@ def parse_swapdb(argv: Argv) -> tuple[int, int]:
     "4.0.0 fast allow_oom",
     parse_swapdb,
     group="server",
-    level=4,
     extra_categories="dangerous keyspace",
 )
 def swapdb(keys: Keyspace, numbers: tuple[int, int]) -> Reply:
@@ -431,7 +427,6 @@ def flushall(keys: Keyspace, _: None) -> Reply:
     "1.0.0 ack_before_apply allow_oom",
     check_flush,
     group="server",
-    level=4,
     extra_categories="dangerous keyspace",
 )
 def flushdb(keys: Keyspace, _: None) -> Reply:
@@ -473,7 +468,7 @@ def version(keys: Keyspace, key: bytes) -> Reply:
     return keys.watched_version(key)
 
 
-@internal.write("EVICT key version", "kv-0.1", level=4)
+@internal.write("EVICT key version", "kv-0.1")
 def evict(keys: Keyspace, argv: Argv) -> Reply:
     """Evicts a key to free memory, unless it was written since it had the given version."""
     key = argv[1]

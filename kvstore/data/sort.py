@@ -31,7 +31,7 @@ from kvstore.data.zset.sorted_set import SortedSet
 from kvstore.protocol.arguments import iter_options, parse_double, parse_int, syntax_error
 from kvstore.protocol.replies import Argv, LazyReply, Reply
 
-commands: Final = CommandGroup("generic", level=6)
+commands: Final = CommandGroup("generic")
 
 # Looking up one key for BY or GET counts as this many elements in the read budget, which limits how
 # long a read may hold the store lock.

@@ -53,7 +53,7 @@ from kvstore.service.service import Service
 from kvstore.state.batch_sessions import ResumeError
 from kvstore.state.function_libraries import find_function, split_shebang
 from kvstore.state.system_keys import LIBRARIES
-from kvstore.version import PROGRAM, USERS_LEVEL
+from kvstore.version import PROGRAM
 
 # A command whose spec has any of these flags uses keys or channels. After the data has been migrated
 # to another cluster, such a command is redirected there.
@@ -165,7 +165,7 @@ def _check_cluster_level(client: Client, spec: CommandSpec, argv: Argv) -> KVErr
     level = client.service.machine.store.cluster_level.level
     if level >= PROGRAM.level:
         return None
-    needed = max(registry.required_cluster_level(argv), USERS_LEVEL if client.database else 1)
+    needed = registry.required_cluster_level(argv)
     return NotYetKnownError.at(level, needed) if needed > level else None
 
 

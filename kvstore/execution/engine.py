@@ -35,7 +35,7 @@ from kvstore.scripts.script_request import Outcome, ScriptRequest, StepFailedErr
 from kvstore.state.entry_payload import Write
 from kvstore.state.internal_entries import due_clock_entry
 from kvstore.state.store import Result
-from raft.core.errors import AskAgainError, OutdatedError, RaftError
+from raft.core.errors import AskAgainError, RaftError
 from raft.requests.pending import PendingRequest
 
 _size_of: Final = operator.attrgetter("size")
@@ -283,10 +283,10 @@ class BatchAttempt(Attempt):
         return min(map(_acl_revision_of, self._requests)), b""
 
     def _on_applied(self, pending: PendingRequest) -> None:
-        # These two errors mean that nothing was executed, and that a retry may succeed. Any other
+        # AskAgainError means that nothing was executed, and that a retry may succeed. Any other
         # error is sent to the clients. Even a missing primary is not worth a retry, because Raft
         # has already waited for one.
-        if isinstance(pending.error, (AskAgainError, OutdatedError)):
+        if isinstance(pending.error, AskAgainError):
             self._fail(pending.error)
         else:
             self._distribute_results(pending)

@@ -54,7 +54,6 @@ from kvstore.state.transactions import (
     Watched,
     watched_key_size_bound,
 )
-from kvstore.version import USERS_LEVEL
 from raft.core.limits import STEP_ITEM_BYTES_MAX, STEP_S_MAX
 
 TRANSACTION_COMMANDS: Final = frozenset(("MULTI", "EXEC", "DISCARD", "WATCH", "UNWATCH"))
@@ -164,7 +163,7 @@ class TransactionHandler:
             return BadRequestError("Command not allowed inside a transaction")
         if not spec.is_for_store and "primary" not in spec.flags:
             return None
-        if self._client.is_served_by_any_node or self._service.is_starting:
+        if self._client.is_served_by_any_node:
             return None
         if self._client.is_readonly and "read" in spec.flags:
             return None
@@ -231,7 +230,7 @@ class TransactionHandler:
 
     @property
     def _must_catch_up(self) -> bool:
-        """Whether keys are watched while a member is too old to keep the creation log."""
+        """Whether keys are watched at level 11, where the store keeps no creation log."""
         return bool(self._client.watched.versions) and self._service.store.watch_position is None
 
     def _catch_up(self) -> None:
@@ -270,8 +269,7 @@ class TransactionHandler:
             request = self._build_request(queue, watched, argv, caller)
         except KVError:
             return None
-        is_known = self._service.store.cluster_level.level >= USERS_LEVEL
-        return request if is_known and request.argvs else None
+        return request if request.argvs else None
 
     def _build_request(
         self,

@@ -38,7 +38,6 @@ from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Argv
 from kvstore.service.proposals import as_logged
 from kvstore.state.transactions import CommandQueue
-from kvstore.version import STEPS_LEVEL
 
 # A longer pipeline is split into several proposals.
 REQUEST_COMMANDS_MAX: Final = 1024
@@ -360,15 +359,14 @@ def _may_mix_kinds(client: Client, *, is_available: bool) -> bool:
     The answer is no in these cases:
 
     - The client is READONLY, gets push messages, or has tracking on.
-    - CLIENT PAUSE is active, the data has been migrated away, or a member is older than 0.6.0.
+    - CLIENT PAUSE is active, or the data has been migrated away.
     - The node is out of memory or disk space. An earlier command may free the space that a later
       one needs, so the later one must be checked after the earlier one has run.
     """
     service = client.service
     is_quiet = client.output_buffer is None and client.cache is None and not service.pause.is_active
-    is_known = service.store.cluster_level.level >= STEPS_LEVEL
     accepts_writes = is_available or not (service.write_rejection() or service.store.migrated_error)
-    return is_quiet and is_known and accepts_writes and not client.is_readonly
+    return is_quiet and accepts_writes and not client.is_readonly
 
 
 def _may_inline_transactions(client: Client) -> bool:

@@ -62,7 +62,7 @@ def error_for_client(client: Client, error: KVError) -> KVError:
     """Replace MOVED or CLUSTERDOWN with LOADING if the client is not cluster-aware."""
     if type(error) not in (NoPrimaryError, NotPrimaryError, StaleAdmissionError, WritesPausedError):
         return error
-    if client.is_cluster_aware or client.is_readonly or not client.may_be_served_by_any_node:
+    if client.is_cluster_aware or client.is_readonly or not client.is_served_by_any_node:
         return error
     node = client.service.node
     reason = node.halt_reason or node.stall_reason or str(error).rstrip(".")

@@ -35,13 +35,12 @@ from kvstore.errors import (
 from kvstore.execution import admission, request_stats
 from kvstore.execution.engine import ThreadAttempt, track_reads
 from kvstore.execution.reads import ReadAgainError
-from kvstore.execution.request import Request, Transaction
+from kvstore.execution.request import Request
 from kvstore.execution.request_cost import is_short
 from kvstore.execution.timed_out_clients import refuse_if_abandoned
 from kvstore.persistence.state_machine import STALE_ATTEMPTS_MAX
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import without_traceback
-from kvstore.version import USERS_LEVEL
 from raft.core.errors import AskAgainError, NoLeaderError, NotLeaderError, RaftError
 
 PRIMARY_WAIT_S: Final = 1.5
@@ -164,10 +163,8 @@ class RequestRunner:
     def _prepare(self, request: Request) -> KVError | None:
         """Make the last checks before a request runs, and decide whether it is a stale read.
 
-        This may wait for the node to catch up with the log. Returns the error, if any.
+        Returns the error, if any.
         """
-        if request.kind == "write" and isinstance(request, Transaction):
-            return self.cluster_level_error(USERS_LEVEL)
         if request.kind == "wait":
             (argv,) = request.argvs
             request.is_local = self._client.is_readonly and "read" in registry.lookup(argv).flags
@@ -365,7 +362,7 @@ class RequestRunner:
             # Give up if the client has disconnected, because it may have resent the command to
             # another node by now.
             return client.socket.has_peer_closed() or self._node.internal.is_stopping
-        return isinstance(error, NotLeaderError) and not client.may_be_served_by_any_node
+        return isinstance(error, NotLeaderError)
 
     def cluster_level_error(self, needed: int) -> KVError | None:
         """Return an error unless all members support the feature level ``needed``.

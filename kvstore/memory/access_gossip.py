@@ -26,7 +26,6 @@ from typing import Final
 from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.persistence.state_machine import StoreMachine
 from kvstore.state.entry_payload import encode_payload
-from kvstore.version import KEY_ACCESS_LEVEL
 from raft.core.membership import MemberId
 from raft.node import RaftNode
 
@@ -65,12 +64,6 @@ class KeyAccessGossip:
         if not clock.is_synchronized:
             return
         used = key_access.flush(clock.now_ms(), store.revision, len(store))
-        if store.cluster_level.level < KEY_ACCESS_LEVEL:
-            # Some members may be too old to exchange key accesses, and would crash on such a
-            # message. So nodes don't report their reads to each other, and our LRU/LFU data is
-            # incomplete.
-            key_access.invalidate()
-            return
         gaps = self._node.peers.message_gaps
         if not gaps:
             return  # there is no other node
@@ -107,10 +100,8 @@ class KeyAccessGossip:
         self, key_access: KeyAccessTracker, kind: bytes, first_column: bytes, second_column: bytes
     ) -> None:
         head = kind + b"%d" % key_access.is_lfu
-        # Send only to peers whose version knows this message. A node that was started with an older
-        # version by mistake would crash on it, before it could report that it is too old.
         message = encode_payload(0, [KEY_ACCESS_MESSAGE, head + first_column, second_column])
-        self._node.peers.broadcast(message, level=KEY_ACCESS_LEVEL)
+        self._node.peers.broadcast(message)
 
     def on_message(self, first_column: bytes, second_column: bytes) -> None:
         """Merge a peer's key access message."""

@@ -158,7 +158,7 @@ class ConsumerReserve:
         Scripts that pop or remove elements get higher limits, so that a queue can still be drained.
         """
         memory, disk_bytes = self._memory, self._disk_end_bytes()
-        producer_bytes = consumer_bytes = memory.command_bytes_max(self._machine.level)
+        producer_bytes = consumer_bytes = memory.command_bytes_max
         if producer_bytes and memory.may_be_reached and memory.excess_bytes > 0:
             consumer_bytes += self._memory_end_bytes()
         return Ceilings(

@@ -26,7 +26,6 @@ from kvstore.settings.config import MemoryPolicy
 from kvstore.state import memory_budget
 from kvstore.state.entry_payload import Write
 from kvstore.state.memory_budget import data_bytes_max
-from kvstore.version import MEMORY_GUARD_LEVEL
 from raft.node import RaftNode
 
 # A write may evict up to twice its own size, but is always allowed this many bytes. Small writes
@@ -67,7 +66,7 @@ class MemoryLimit:
         self.bytes_max = 0
         self.host_bytes = 0  # the memory that the system gives each node; 0 if that is unknown
         self._data_bytes_max = self._command_margin_bytes = 0  # both follow from ``bytes_max``
-        self.is_set = self._is_default = False
+        self._is_default = False
         # False lets requests skip measuring the data, because there is no limit or it is far away.
         self.may_be_reached = False
         self._has_caught_up = has_caught_up
@@ -99,7 +98,7 @@ class MemoryLimit:
             self._machine.store.keys.blocks.memory_guard.wanted_bytes = 0
         self._data_bytes_max = data_bytes_max(bytes_max)
         self._command_margin_bytes = memory_budget.command_margin_bytes(bytes_max)
-        self.is_set = self.may_be_reached = bytes_max > 0
+        self.may_be_reached = bytes_max > 0
         self._is_default = is_default
         if policy != self._given_policy:
             self._given_policy = policy
@@ -137,17 +136,18 @@ class MemoryLimit:
         A starting node reports no excess until it has caught up with the log. The log may have a
         CONFIG SET that raises the limit, which would make any eviction needless.
         """
-        excess_bytes = self._counted_bytes - self._data_bytes_max if self.is_set else 0
+        excess_bytes = self._counted_bytes - self._data_bytes_max if self.bytes_max else 0
         return excess_bytes if excess_bytes <= 0 or self._has_caught_up() else 0
 
-    def command_bytes_max(self, level: int) -> int:
-        """Return the memory limit to put into this node's log entries, or 0 for none.
+    @property
+    def command_bytes_max(self) -> int:
+        """The memory limit to put into this node's log entries, or 0 for none.
 
         A command such as COPY is refused while it is applied, if it would exceed the limit. All
         nodes must decide alike, so they take the limit from the entry, not from their own settings.
         See ``kvstore/data/engine/memory_guard.py``.
         """
-        if not self.is_set or level < MEMORY_GUARD_LEVEL or not self._has_caught_up():
+        if not self.bytes_max or not self._has_caught_up():
             return 0
         return self._ceiling_bytes() + self._command_margin_bytes
 
@@ -228,12 +228,8 @@ class MemoryLimit:
     @property
     def may_evict(self) -> bool:
         """Whether the limit is exceeded and the policy has keys to evict."""
-        store = self._machine.store
-        return (
-            self._bytes_to_evict > 0
-            and store.cluster_level.level > 1
-            and has_candidates(self.evictor.policy, store.databases)
-        )
+        databases = self._machine.store.databases
+        return self._bytes_to_evict > 0 and has_candidates(self.evictor.policy, databases)
 
     def _eviction_will_free_enough(self) -> bool:
         """Return whether evicting all evictable keys would get the data below the limit.
@@ -279,7 +275,7 @@ class MemoryLimit:
         method also updates ``may_be_reached``.
         """
         is_far = self._is_default and self._counted_bytes + _FAR_BYTES < self._data_bytes_max
-        self.may_be_reached = self.is_set and not is_far
+        self.may_be_reached = self.bytes_max > 0 and not is_far
         if (now_s := self._node.clock.now_s()) < self._measured_s + _MEASURE_INTERVAL_S:
             return
         is_filling = 0 < self._data_bytes_max // 2 < self._counted_bytes

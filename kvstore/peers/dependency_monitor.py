@@ -15,7 +15,6 @@ The thread ``server-cron`` calls ``cron``, and any thread may call the other met
 
 from __future__ import annotations
 
-import json
 import threading
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
@@ -32,8 +31,8 @@ from kvstore.health.dependencies import (
     parse_dependencies,
 )
 from kvstore.health.problems import Problem
+from kvstore.peers.announcer import Announcer
 from kvstore.persistence.state_machine import StoreMachine
-from kvstore.state.entry_payload import encode_payload
 from kvstore.state.system_keys import LIBRARIES, SCRIPTS_FLUSHED
 from raft.core.errors import NoLeaderError, RaftError
 from raft.core.membership import Member, MemberId
@@ -65,8 +64,7 @@ class DependencyMonitor:
         self._outdated: frozenset[str] = frozenset()  # the boot ids of the reports to forget
         self._stopping: frozenset[MemberId] = frozenset()
         self._own_priority: int | None = None
-        # What each peer was last sent, and the link's count of gaps at that time.
-        self._sent: dict[MemberId, tuple[Dependencies, int]] = {}
+        self._announcer = Announcer(node, DEPENDENCIES_MESSAGE)
         # A refused script is a problem until the next SCRIPT FLUSH, which changes the version of the
         # key SCRIPTS_FLUSHED. This is that version at the last refusal, or None if there was none.
         self._refused_at_flush: int | None = None
@@ -96,7 +94,7 @@ class DependencyMonitor:
 
     def cron(self) -> None:
         """Tell the peers what they may not know, and forget the lacks of processes that are gone."""
-        self._announce()
+        self._announcer.announce(self.own, self._node.boot_id)
         outdated = frozenset(
             boot_id
             for member_id, (boot_id, dependencies) in self._reports.items()
@@ -107,15 +105,6 @@ class DependencyMonitor:
             with self._lock:
                 self._outdated = outdated
                 self._set_priorities_locked()
-
-    def _announce(self) -> None:
-        node, own = self._node, self.own
-        for member_id, gaps_count in node.peers.message_gaps.items():
-            if self._sent.get(member_id) != (own, gaps_count):
-                texts = node.identity.member_id, node.boot_id, json.dumps(own)
-                message = encode_payload(0, (DEPENDENCIES_MESSAGE, *map(str.encode, texts)))
-                if node.peers.send(member_id, message):
-                    self._sent[member_id] = own, gaps_count
 
     def on_message(self, member_id: bytes, boot_id: bytes, dependencies: bytes) -> None:
         report = _Report(boot_id.decode(), parse_dependencies(parse_json(dependencies)))

@@ -12,13 +12,13 @@ The thread ``server-cron`` calls ``cron``, and any thread may call the other met
 
 from __future__ import annotations
 
-import json
+from collections.abc import Mapping
 from typing import Final
 
-from kvstore.state.entry_payload import encode_payload
+from kvstore.peers.announcer import Announcer
 from kvstore.system.memory_pools import Pools, compute_share_bytes, read_pools
 from kvstore.version import MEMBER_MEMORY_LEVEL
-from raft.core.membership import MemberId
+from raft.core.membership import MemberId, Membership
 from raft.node import RaftNode
 from raft.util.json_input import parse_json
 
@@ -33,15 +33,27 @@ class MemberMemory:
         self._node = node
         self._own, self._read_s = read_pools(), node.clock.now_s()
         self._reports: dict[MemberId, Pools] = {}
-        # What each peer was last sent, and the link's count of gaps at that time.
-        self._sent: dict[MemberId, tuple[Pools, int]] = {}
+        self._announcer = Announcer(node, MEMORY_MESSAGE, level=MEMBER_MEMORY_LEVEL)
+        # The inputs of the last ``_compute_share_bytes``, and its result.
+        self._last_share: tuple[object, int] = None, 0
 
-    def find_share_bytes(self) -> int:
-        """Return the memory that a node of this cluster may take, or 0 if that is unknown."""
-        members = self._node.membership.full.members
+    @property
+    def share_bytes(self) -> int:
+        """The memory that a node of this cluster may take, or 0 if that is unknown."""
+        inputs = self._node.membership, self._own, self._reports.copy()
+        last_inputs, share_bytes = self._last_share
+        if inputs != last_inputs:
+            share_bytes = self._compute_share_bytes(*inputs)
+            self._last_share = inputs, share_bytes
+        return share_bytes
+
+    def _compute_share_bytes(
+        self, membership: Membership, own: Pools, reports: Mapping[MemberId, Pools]
+    ) -> int:
+        members = membership.full.members
         me = self._node.identity.member_id
-        known = {each.member_id: self._reports.get(each.member_id, {}) for each in members}
-        known[me] = self._own
+        known = {each.member_id: reports.get(each.member_id, {}) for each in members}
+        known[me] = own
         shares = (
             compute_share_bytes(known[one], (known[other] for other in known if other != one))
             for one in {me, *(each.member_id for each in members if each.voter)}
@@ -50,15 +62,9 @@ class MemberMemory:
 
     def cron(self) -> None:
         """Tell the peers what they may not know."""
-        node = self._node
-        if (now_s := node.clock.now_s()) >= self._read_s + _READ_INTERVAL_S:
+        if (now_s := self._node.clock.now_s()) >= self._read_s + _READ_INTERVAL_S:
             self._own, self._read_s = read_pools(), now_s
-        for member_id, gaps_count in node.peers.message_gaps.items():
-            if self._sent.get(member_id) != (self._own, gaps_count):
-                texts = node.identity.member_id, json.dumps(self._own)
-                message = encode_payload(0, (MEMORY_MESSAGE, *map(str.encode, texts)))
-                if node.peers.send(member_id, message, level=MEMBER_MEMORY_LEVEL):
-                    self._sent[member_id] = self._own, gaps_count
+        self._announcer.announce(self._own)
 
     def on_message(self, member_id: bytes, pools: bytes) -> None:
         found = parse_json(pools)

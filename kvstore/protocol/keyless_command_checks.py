@@ -20,7 +20,6 @@ from kvstore.protocol.arguments import (
     wrong_arity,
 )
 from kvstore.protocol.replies import Argv
-from kvstore.version import BATCH_SESSIONS_LEVEL, NACK_LEVEL
 
 # The number of arguments in ``SESSION DO id serial first-unanswered``. The wrapped command follows.
 SESSION_PREFIX_ARGS: Final = 5
@@ -127,10 +126,6 @@ def check_once(arities: Mapping[bytes, int], argv: Argv) -> None:
         raise syntax_error()
     if subcommand == b"PROBE" and len(argv) > 3 + PROBE_TOKENS_MAX:
         raise TooLargeError(f"ONCE PROBE takes {PROBE_TOKENS_MAX} tokens at most")
-
-
-def level_of_once(argv: Argv) -> int:
-    return NACK_LEVEL if argv[1].upper() == b"NACK" else BATCH_SESSIONS_LEVEL
 
 
 def check_channel(argv: Argv) -> None:

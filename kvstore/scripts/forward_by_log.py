@@ -5,8 +5,8 @@ the request, and logs an ANSWER entry with its writes and replies. ANSWER also r
 from the state. So the request executes exactly once, even across failovers.
 
 This takes two commits, so ``kvstore/scripts/forwarded.py`` normally sends requests straight to the
-primary. It uses the log only if the cluster has members of version 0.8.0, if a request is too long
-for a message, or if too many bytes of requests are in flight already.
+primary. It uses the log only if a request is too long for a message, or if too many bytes of
+requests are in flight already.
 
 Rule 1: two primaries may safely run the same request. The second ANSWER finds the request gone from
 the state, so every node ignores that entry's writes. Other scripts that ran in the same batch may

@@ -20,8 +20,7 @@ An outcome is a list of encoded replies, with three special cases:
 
 - It is empty if a watched key has changed.
 - It begins with an empty string if the whole request was refused.
-- It ends with HAS_PUBLISHED if the request has published messages. This needs feature level 11 on
-  all members (``kvstore/version.py``).
+- It ends with HAS_PUBLISHED if the request has published messages.
 
 The answers that go through the log are in ``kvstore/state/forwarded_script_entries.py``.
 """
@@ -104,8 +103,6 @@ class Origin(NamedTuple):
     # whether the node has a MONITOR client
     wants_argv: bool
     has_blocked_clients: bool
-    # Whether the request may carry the marker for CLIENT NO-TOUCH. Older members don't know it.
-    may_name_touch: bool
 
 
 def request_name(boot_id: bytes, serial: int) -> bytes:
@@ -125,7 +122,7 @@ def encode_request(
     the code already.
     """
     markers = [_WANTS_ARGV] * origin.wants_argv
-    markers += [_NO_TOUCH] * (origin.may_name_touch and not request.touches)
+    markers += [_NO_TOUCH] * (not request.touches)
     if len(request.steps) > 1:
         markers += [_BLOCKED] * origin.has_blocked_clients
         markers.append(_STEPS + b" ".join([b"%d" % count for count in request.steps]))

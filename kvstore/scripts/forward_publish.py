@@ -19,7 +19,6 @@ from typing import Final, NamedTuple
 
 from kvstore.scripts.forward_encoding import PUBLISHED_MESSAGE
 from kvstore.state.entry_payload import encode_argvs
-from kvstore.version import PUBLISHED_LEVEL
 from raft.node import RaftNode
 from raft.transport.event_loop import EventLoop
 
@@ -29,7 +28,7 @@ PUBLISHED_WAIT_S: Final = 2.0
 def announce_published(node: RaftNode, index: int) -> None:
     """Tell the other nodes that scripts' Pub/Sub messages have been sent, up to log ``index``."""
     message = encode_argvs(0, [[PUBLISHED_MESSAGE, b"%d" % index]])
-    node.peers.broadcast(message, level=PUBLISHED_LEVEL)
+    node.peers.broadcast(message)
 
 
 class _HeldReply(NamedTuple):

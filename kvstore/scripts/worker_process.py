@@ -266,7 +266,7 @@ def main() -> None:
     from kvstore.scripts.runner import ScriptRunner, StepRefusedError
 
     # An upgrade may have replaced the program's files while the server was running, so check that
-    # both have the same version. A server of version 0.5.0 passes no version at all.
+    # both have the same version.
     if sys.argv[4:] != [VERSION]:
         sys.exit(f"no scripts run until this node is restarted: {VERSION} has replaced its files")
     sock_fd, progress_fd = int(sys.argv[1]), int(sys.argv[2])

@@ -47,7 +47,6 @@ from kvstore.protocol.replies import Argv, Reply
 from kvstore.scripts.call_observer import CallRecorder
 from kvstore.scripts.prefetch import AccessPattern, Prefetcher
 from kvstore.scripts.worker_popped_keys import WorkerPoppedKeys
-from kvstore.version import BLOCKS_LEVEL, COMPACT_KEYS_LEVEL
 
 # Sends a query to the server and returns the answer.
 QueryServer = Callable[[Sequence[Argv]], Sequence[Argv]]
@@ -84,25 +83,21 @@ DELETIONS_PER_REPORT: Final = 500
 class WorkerState:
     """The worker's cached databases, and the blocks of their values."""
 
-    def __init__(self, context: ExecutionContext, query_server: QueryServer, level: int) -> None:
-        """``level`` is the feature version that all members support."""
+    def __init__(self, context: ExecutionContext, query_server: QueryServer) -> None:
         self.databases = _WorkerDatabases(self._new_database)
         self.popped = self.databases.popped = WorkerPoppedKeys()
         self.prefetcher = Prefetcher()
         self.libraries = b""  # function libraries: see ``kvstore/state/function_libraries.py``
         self._context = context
         self._query_server = query_server
-        self._level = level
         self._blocks = WorkerBlocks(query_server)
 
     def _new_database(self, number: int) -> WorkerKeyspace:
         keys = WorkerKeyspace(
             self._context, number, self.databases, self._blocks, self._query_server, self.prefetcher
         )
-        if self._level >= BLOCKS_LEVEL:
-            keys.enable_string_blocks()
-        if self._level >= COMPACT_KEYS_LEVEL:
-            keys.enable_compact_overheads()
+        keys.enable_string_blocks()
+        keys.enable_compact_overheads()
         return keys
 
     def limit_growth(self, headroom_bytes: int | None) -> None:

@@ -79,7 +79,7 @@ def _check_session_can_stay(client: Client) -> None:
     So redirect it before it starts to cache.
     """
     service = client.service
-    is_served = client.is_readonly or client.is_served_by_any_node or service.is_starting
+    is_served = client.is_readonly or client.is_served_by_any_node
     if client.session_mode is None or is_served or service.node.is_leader:
         return
     if (primary := service.node.status().leader) is not None:

@@ -28,27 +28,9 @@ class ClientPause:
         # Whether any pause may be in effect. Requests read it without the lock, so they pay almost
         # nothing when there is no pause.
         self.is_active = False
-        # A CLIENT PAUSE that is kept only in this node's memory. It is used while some members run
-        # a version too old to store pauses in the log (below PAUSE_LEVEL).
-        self._unreplicated = Pause()
         self._changed = threading.Condition()  # It is notified when a pause may have ended.
         machine.local.system_key_hooks.add(self.wake, PAUSE_KEY, MIGRATION_KEY)
         self.wake()
-
-    def set_unreplicated(self, duration_ms: int | None, *, only_writes: bool) -> None:
-        """Pause only this node's clients, without a log entry. A duration of None ends that pause.
-
-        A restart of the node ends it too.
-        """
-        with self._changed:
-            self._unreplicated = (
-                Pause()
-                if duration_ms is None
-                else self._unreplicated.extended(
-                    self._now_ms(), duration_ms, only_writes=only_writes
-                )
-            )
-            self.wake()
 
     def wake(self) -> None:
         """Make the waiting clients check again whether they must wait."""
@@ -92,7 +74,7 @@ class ClientPause:
         store = self._machine.store
         migration = store.migration
         moving = Pause(migration.ends_ms if migration else 0, origin="a move to another store")
-        return store.pause, self._unreplicated, moving
+        return store.pause, moving
 
     def _left_ms(self, *, writes: bool) -> int:
         ends_ms = [each.ends_ms for each in self._pauses() if writes or not each.only_writes]

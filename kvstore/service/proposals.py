@@ -38,8 +38,7 @@ from kvstore.state.entry_payload import (
 )
 from kvstore.state.internal_entries import PURGE_KEYS_MAX, due_payloads
 from kvstore.state.system_keys import DATABASE_COUNT
-from kvstore.version import ACL_REVISION_LEVEL, ENTRY_USER_LEVEL
-from raft.core.errors import OutdatedError, RaftError
+from raft.core.errors import RaftError
 from raft.core.membership import MemberId
 from raft.internal import CommitProgress
 from raft.node import RaftNode
@@ -196,22 +195,14 @@ class Proposer:
         defaults to whether secondaries serve clients.
 
         ``acl_revision`` is the version of the ACL that permitted the writes. The writes are refused
-        if the ACL has changed since, or if clients are paused. Either the whole proposal fails with
-        OutdatedError, or each write gets StaleAdmissionError.
+        if the ACL has changed since, or if clients are paused. Each then gets StaleAdmissionError.
 
-        Pass ``user`` if all writes are from one user. From ENTRY_USER_LEVEL on, changes to other
-        users then cause no refusal.
+        Pass ``user`` if all writes are from one user. Changes to other users then cause no refusal.
         """
         forward_to_leader = (
             self._forward_to_leader() if forward_to_leader is None else forward_to_leader
         )
         now_ms = self._timestamp_ms(forward_to_leader)
-        admitted_index = None
-        if (
-            acl_revision is not None
-            and self._machine.store.cluster_level.level < ACL_REVISION_LEVEL
-        ):
-            admitted_index, acl_revision = self._admitted_index(acl_revision), None
         try:
             self._node.propose_later(
                 self._encode_payloads(now_ms, acl_revision, user, writes, sets, tagged_sets),
@@ -219,7 +210,6 @@ class Proposer:
                 ack_before_apply=ack_before_apply,
                 forward_to_leader=forward_to_leader,
                 needs_timestamp=not now_ms,
-                admitted_index=admitted_index,
                 only_in_term=only_in_term,
             )
         finally:
@@ -253,23 +243,6 @@ class Proposer:
 
         return wait_for(begin)
 
-    def _admitted_index(self, acl_revision: int) -> int:
-        """Return a log index at which the ACL was still at version ``acl_revision``.
-
-        Raises OutdatedError if this node already knows of a later change to the ACL.
-
-        Normally a write's log entry carries ``acl_revision``. While some member is too old for that
-        (below ACL_REVISION_LEVEL), the write is proposed with this index. The primary rejects the
-        write if the ACL has changed after the index.
-        """
-        store = self._machine.store
-        # Read the index first. In the other order, an ACL change could be applied between the two
-        # reads, and the returned index would wrongly count it as checked.
-        index = store.applied_index
-        if acl_revision < store.acl_revision:
-            raise OutdatedError("users have changed; try again")
-        return index
-
     def _timestamp_ms(self, forward_to_leader: bool) -> int:
         """Return the timestamp for new entries, or 0 if the leader must assign it. May raise a RaftError."""
         node = self._node
@@ -287,14 +260,6 @@ class Proposer:
         tagged_sets: Sequence[tuple[BatchTag, FastPathSets]] = (),
     ) -> list[bytes]:
         store = self._machine.store
-        level = store.cluster_level.level
-        # The command SESSION OPEN is normally logged with the new session's id as an argument.
-        # Version 0.1.0 (cluster level 1) does not expect that argument, and derives the id from the
-        # log position. So remove the argument.
-        if level == 1:
-            writes = [(each, argv[:2] if argv[:2] == _OPEN else argv) for each, argv in writes]
-        if level < ENTRY_USER_LEVEL:
-            user = b""
         payloads, sets_bytes = [], 0
         for group in merge_fast_path_sets(sets) if len(sets) > 1 else sets:
             payloads.append(encode_set_commands(now_ms, group, (), acl_revision, user))
@@ -305,13 +270,17 @@ class Proposer:
             sets_bytes += len(group.data)
             store.cache_decoded_sets(group)
         memory_limit = 0
-        if self._memory.is_set and (writes := self._memory.with_evictions(writes, sets_bytes)):
-            memory_limit = self._memory.command_bytes_max(level)
+        if self._memory.bytes_max and (writes := self._memory.with_evictions(writes, sets_bytes)):
+            memory_limit = self._memory.command_bytes_max
         if writes:
             count = self._machine.disk.last.entry_commands_max
             for at in range(0, len(writes), count):
                 for payload, its_writes in pack_into_entries(
-                    now_ms, writes[at : at + count], level, acl_revision, memory_limit, user
+                    now_ms,
+                    writes[at : at + count],
+                    acl_revision=acl_revision,
+                    memory_limit=memory_limit,
+                    user=user,
                 ):
                     store.cache_decoded(payload, now_ms, its_writes)
                     payloads.append(payload)

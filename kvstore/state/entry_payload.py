@@ -6,14 +6,14 @@ Each command has an *envelope*, which holds its database number and any ids by w
 recognized. Those ids are a ``SessionTag`` for a command sent with SESSION DO, and a ``BatchTag``
 for a command sent with ONCE BATCH.
 
-The *cluster level*, the feature version that all members support, decides which formats may be
-written. There are four formats:
+There are four formats:
 
 - Format 4 holds many commands. After the header comes one array (*column*) for each envelope field
   in use, and then the arguments. An entry with only ``SET key value`` commands may keep them in
   RESP instead. The flag constants below describe these variants, and the header's optional fields.
-- Format 3 holds many commands, without columns. Clusters below level 6 use it.
-- Format 2 holds one command of a client session. Clusters at level 1 use it.
+- Format 3 holds many commands, without columns. Logs below level 6 have it, and messages between
+  nodes use it.
+- Format 2 holds one command of a client session. It is only read, from logs of level 1.
 - Format 1 holds one command. The servers use it for their internal entries.
 
 In formats 1 and 3, the envelope is encoded as arguments in front of the command. Each of these
@@ -31,7 +31,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from io import BytesIO
 from itertools import accumulate, chain, islice, pairwise, repeat
 from typing import Any, Final, NamedTuple
@@ -42,7 +42,6 @@ from kvstore.protocol.command import inner_command
 from kvstore.protocol.fast_path import CRLF, SET_ARGC, FastPathSets, parse_fast_path_sets
 from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS
 from kvstore.protocol.replies import Argv
-from kvstore.version import ENVELOPES_LEVEL
 from raft.core.limits import SHARED_ENTRY_BYTES_MAX
 
 # Identifies a command in a client's exactly-once session: (the session's id, the command's sequence
@@ -91,8 +90,7 @@ _COMMANDS_HEADER = struct.Struct(">BQII")
 # - _DATABASES: the database number, in one byte.
 # - _SESSIONS: the ``SessionTag``, or zeros if the command has none.
 _DATABASES, _SESSIONS = 1, 2
-# This flag announces an array with each command's ``BatchTag``, or zeros if it has none. It needs
-# cluster level 8 (see ``kvstore/version.py``).
+# This flag announces an array with each command's ``BatchTag``, or zeros if it has none.
 _BATCH_TAGS: Final = 8
 # This flag says that every command is ``SET key value`` in database 0, without a session. The rest
 # of the payload is those commands in RESP, as the clients sent them.
@@ -104,16 +102,15 @@ _SETS: Final = 4
 # 2. For each run, the ``BatchTag`` of its first SET, and its number of SETs.
 # 3. The SETs, in RESP.
 _TAGGED_SETS: Final = 12
-# This flag says that the next field is the version of the ACL that permitted the writes. It needs
-# cluster level 9 (see ``kvstore/version.py``).
+# This flag says that the next field is the version of the ACL that permitted the writes.
 _HAS_ACL_REVISION: Final = 16
 _WITH_ACL_REVISION = struct.Struct(">BQ")
 # This flag says that the ACL version is followed by the name of the user who sent the writes, with
-# a length prefix. It needs cluster level 10 (see ``kvstore/version.py``).
+# a length prefix.
 _HAS_USER: Final = 32
 _USER_LENGTH_BYTES: Final = 4
 # This flag says that a memory limit for the commands precedes the per-command arrays. Payloads that
-# hold only SETs in RESP never have it. It needs cluster level 9 (see ``kvstore/version.py``).
+# hold only SETs in RESP never have it.
 _HAS_MEMORY_LIMIT: Final = 128
 _MEMORY_LIMIT_BYTES: Final = 8
 _WHICH_AT: Final = _COMMANDS_HEADER.size  # the offset of the byte of flags
@@ -184,15 +181,7 @@ def encode_payload(now_ms: int, argv: Argv) -> bytes:
     For example, a SET in database 3 is ``IN 3 SET k v``.
     """
     argc = len(argv)
-    if argc > SESSION_PREFIX_ARGS and argv[0].upper() == b"SESSION" and argv[1].upper() == b"DO":
-        (_, session_tag, _), argv = split_envelope(argv)
-        assert session_tag is not None
-        argc = len(argv)
-        header = _SESSION_HEADER.pack(
-            _FORMAT_SINGLE_IN_SESSION, *session_tag, _FORMAT_SINGLE, now_ms, argc
-        )
-    else:
-        header = _HEADER.pack(_FORMAT_SINGLE, now_ms, argc)
+    header = _HEADER.pack(_FORMAT_SINGLE, now_ms, argc)
     return b"".join((header, struct.pack(f">{argc}I", *map(len, argv)), *argv))
 
 
@@ -240,22 +229,19 @@ def _encode(
 def encode_batch(
     now_ms: int,
     writes: Sequence[Write],
-    level: int,
+    *,
     acl_revision: int | None = None,
     memory_limit: int = 0,
     user: bytes = b"",
 ) -> bytes:
     """Encode a timestamp and validated commands that are proposed together as ``Entry.data``.
 
-    - ``level`` is the feature version that all members support.
     - ``acl_revision`` is the version of the ACL against which the writes were checked. The store
-      refuses the writes if permissions have changed since. It needs level 9.
-    - ``memory_limit`` is the size up to which the writes may grow the data. It needs level 9.
+      refuses the writes if permissions have changed since.
+    - ``memory_limit`` is the size up to which the writes may grow the data.
     - ``user`` is the user who sent all the writes, if there is just one. The store then ignores
-      changes to other users' permissions. It needs level 10.
+      changes to other users' permissions.
     """
-    if level < ENVELOPES_LEVEL:
-        return encode_argvs(now_ms, [*map(inline_envelope, writes)])
     envelopes, commands = zip(*writes, strict=True)
     has_none = envelopes.count(NO_ENVELOPE) == len(writes)
     which, columns = (0, b"") if has_none else _encode_columns(envelopes)
@@ -297,20 +283,20 @@ def _encode_columns(envelopes: Sequence[Envelope]) -> tuple[int, bytes]:
 def pack_into_entries(
     now_ms: int,
     writes: Sequence[Write],
-    level: int,
+    *,
     acl_revision: int | None = None,
     memory_limit: int = 0,
     user: bytes = b"",
 ) -> Iterator[tuple[bytes, Sequence[Write]]]:
     """Encode ``writes`` into as few entries as possible, and yield each payload with its commands.
 
-    An entry with several commands holds at most SHARED_ENTRY_BYTES_MAX. At cluster level 1, the
-    oldest log format, each command gets an entry of its own.
+    An entry with several commands holds at most SHARED_ENTRY_BYTES_MAX.
+    The other arguments are those of ``encode_batch``.
     """
-    if level == 1:
-        yield from ((encode_payload(now_ms, inline_envelope(write)), [write]) for write in writes)
-        return
-    payload = encode_batch(now_ms, writes, level, acl_revision, memory_limit, user)
+    encode = partial(
+        encode_batch, now_ms, acl_revision=acl_revision, memory_limit=memory_limit, user=user
+    )
+    payload = encode(writes)
     if len(payload) <= SHARED_ENTRY_BYTES_MAX or len(writes) == 1:  # the common case
         yield payload, writes
         return
@@ -319,20 +305,16 @@ def pack_into_entries(
         command_bytes = 4 + 4 * len(argv) + sum(map(len, argv))
         size_bytes += command_bytes
         if size_bytes > SHARED_ENTRY_BYTES_MAX and end > begin:
-            yield (
-                encode_batch(now_ms, writes[begin:end], level, acl_revision, memory_limit, user),
-                writes[begin:end],
-            )
+            yield encode(writes[begin:end]), writes[begin:end]
             begin, size_bytes = end, command_bytes
     rest = writes[begin:]
-    yield encode_batch(now_ms, rest, level, acl_revision, memory_limit, user), rest
+    yield encode(rest), rest
 
 
 def merge_fast_path_sets(groups: Sequence[FastPathSets]) -> Iterator[FastPathSets]:
     """Combine several clients' SETs into few log entries, and yield each entry's SETs.
 
-    An entry holds at most SHARED_ENTRY_BYTES_MAX, unless a single item of ``groups`` is larger. The
-    cluster level must be at least ENVELOPES_LEVEL, because older members can't decode such entries.
+    An entry holds at most SHARED_ENTRY_BYTES_MAX, unless a single item of ``groups`` is larger.
     """
     begin = size_bytes = 0
     for end, group in enumerate(groups):

@@ -114,7 +114,7 @@ def due_payloads(
     ]
     payloads += islice(cycle(purges), max(len(purges), purges_min))
     if evictions:
-        entries = pack_into_entries(now_ms, evictions, store.cluster_level.level)
+        entries = pack_into_entries(now_ms, evictions)
         payloads += (payload for payload, _ in entries)
     return payloads
 

@@ -17,8 +17,8 @@ class Pause(NamedTuple):
 
     ends_ms: int = 0  # in cluster time
     only_writes: bool = True
-    # Describes the client whose CLIENT PAUSE set ``ends_ms``, for operators. It is empty until the
-    # cluster has reached PAUSE_ORIGIN_LEVEL.
+    # Describes the client whose CLIENT PAUSE set ``ends_ms``, for operators. A pause that was
+    # stored at level 9 has none.
     origin: str = ""
 
     @classmethod

@@ -77,8 +77,7 @@ _NEVER_MS: Final = 2**63
 # - the session id, and the write's sequence number in the session;
 # - the lowest sequence number whose reply the client still lacks (``first_unanswered``);
 # - the write's log position and timestamp;
-# - from version 0.4.0 (cluster level 4) on, the store's write counter and a checksum of the
-#   command;
+# - from cluster level 4 on, the store's write counter and a checksum of the command;
 # - the reply in RESP3, unless it is too large to keep.
 #
 # The CRC of this string is added to the state hash on every write. A CRC is enough to detect bugs
@@ -91,7 +90,7 @@ _pack_session = struct.Struct(">QQ").pack
 # The format of a session on disk:
 #
 # - the timestamp of its SESSION OPEN;
-# - from cluster level 4 (version 0.4.0) on, the log position of that SESSION OPEN;
+# - from cluster level 4 on, the log position of that SESSION OPEN;
 # - its cached replies in order, each preceded by its length.
 _OPENED = struct.Struct(">Q")
 _OPENED_AT = struct.Struct(">QQ")
@@ -120,7 +119,7 @@ class ClientSession:
         self.id = session_id
         # Whether each cached reply also stores the write's revision and a checksum of its command.
         # The checksum detects a client that sends two different commands under one sequence number.
-        # False only in the format of version 0.1.0 (cluster level 1).
+        # False only in the format of cluster level 1.
         self.keeps_digests = keeps_digests
         self.hash = crc32(_pack_session(session_id, opened_ms))
         self.opened_position = opened_position  # the log position of the SESSION OPEN
@@ -254,12 +253,11 @@ class ClientSessions:
 
     def __init__(self) -> None:
         # Whether new sessions store a checksum of each command, to detect two different commands
-        # sent under one sequence number. It becomes True once all members run version 0.4.0 or
-        # later. That upgrade closes all sessions.
+        # sent under one sequence number. It becomes True when the store leaves level 1, which
+        # closes all sessions.
         self.keep_digests = False
         # Whether an EXEC's list of replies is cached even if it exceeds ANSWERS_BYTES_MAX. All
-        # nodes must cache the same replies, so this stays True while any member is older than
-        # version 0.5.0 (cluster level 6).
+        # nodes must cache the same replies, so this stays True for a log below level 6.
         self.keep_long_lists = True
         self.hash = 0  # the sum of all sessions' hashes, which is part of the state's hash
         self.memory_bytes = 0

@@ -28,7 +28,7 @@ FILE_USER: Final = b"file user "
 # The key "imported user <name>" names the ACL files that the user was imported from
 # (``kvstore/access/imported_users.py``). It exists from USER_SOURCES_LEVEL on.
 IMPORTED_USER: Final = b"imported user "
-# The ACL rules that the user ``default`` had when the cluster was upgraded to 0.10.0. A password in
+# The ACL rules that the user ``default`` had when the cluster was raised to level 11. A password in
 # these rules may be an unwanted copy of a node's configured password
 # (``kvstore/access/copied_passwords.py``). The key is absent if the cluster had no ACL changes
 # before the upgrade.

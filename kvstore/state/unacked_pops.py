@@ -13,7 +13,7 @@ Nodes write these commands to the log:
     REQUEUE name
         Put the element back, unless the pop was already undone or acknowledged.
     UNREAD name undo...
-        Store the undo record of an acknowledged pop again. Only versions up to 0.8.0 write this.
+        Store the undo record of an acknowledged pop again. Only logs up to level 9 hold this.
 
 Some clients send their requests in numbered, retryable batches
 (``kvstore/state/batch_sessions.py``). They confirm a pop themselves, and identify it by its session

@@ -140,7 +140,7 @@ class HealthChecks:
 
     def _check_databases(self) -> None:
         """Raise the number of databases to --databases."""
-        if not self._node.has_leader or self._service.is_starting or self._settings.witness:
+        if not self._node.has_leader or not self._service.has_caught_up or self._settings.witness:
             return
         wanted, count = self._settings.databases, self._service.store.databases.count
         message = ""

@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.peers.dependency_monitor import DependencyMonitor
+from kvstore.peers.announcer import Announcer
 from kvstore.watchdog import dependency_checks
 from tests.simulated.whole_system.cluster import PROXY_ADDRESS, Cluster, Node, eventually
 from tests.simulated.whole_system.connections import NO_LOGIN, Connection, Error
@@ -252,7 +252,7 @@ def test_lack_is_forgotten_when_the_node_comes_back_and_says_nothing() -> None:
     set_lua(node, False)
     eventually(lambda: list_problems(first), "the primary knows of the lack")
 
-    with patch.object(DependencyMonitor, "_announce"):
+    with patch.object(Announcer, "announce"):
         set_lua(node, True)
         time.sleep(2)
 

@@ -765,7 +765,7 @@ class Payloads(Target):
                 Envelope(rng.randint(0, 1), rng.choice((None, (1, 2, 1))), tag)
                 for tag in (_some_tag(rng), None, _some_tag(rng))[: rng.randint(1, 3)]
             )
-            data = encode_batch(NOW, [(each, [b"INCR", b"n"]) for each in envelopes], PROGRAM.level)
+            data = encode_batch(NOW, [(each, [b"INCR", b"n"]) for each in envelopes])
         return mutated(rng, data, changes_max=2) if rng.random() < 0.7 else data
 
     def run(self, data: bytes) -> None:
@@ -778,7 +778,7 @@ class Payloads(Target):
             tag.session and tag.position < SESSION_BATCH_REQUESTS_MAX for tag in tags
         ):
             return  # a node never creates such tags
-        assert decode_payload(encode_batch(now_ms, writes, PROGRAM.level)) == (now_ms, writes)
+        assert decode_payload(encode_batch(now_ms, writes)) == (now_ms, writes)
         if decode_set_commands(data):
             with patch.object(batch_sessions, "BATCH_SESSIONS_MAX", self._SESSIONS_MAX):
                 self._apply_on_both_paths(data)

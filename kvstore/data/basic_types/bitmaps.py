@@ -22,7 +22,7 @@ from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import iter_options, parse_int, syntax_error
 from kvstore.protocol.replies import Argv, Reply
 
-commands: Final = CommandGroup("bitmap", level=4)
+commands: Final = CommandGroup("bitmap")
 
 _BAD_OFFSET: Final = "bit offset is not an integer or out of range"
 

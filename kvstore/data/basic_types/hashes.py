@@ -35,7 +35,7 @@ from kvstore.protocol.arguments import (
 )
 from kvstore.protocol.replies import OK, Argv, Pairs, Reply, concatenated
 
-commands: Final = CommandGroup("hash", level=6)
+commands: Final = CommandGroup("hash")
 
 Fields = BlockMap | ExpiringFields
 

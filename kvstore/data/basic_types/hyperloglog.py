@@ -35,7 +35,7 @@ from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.replies import OK, Argv, Reply, SimpleString
 
-commands: Final = CommandGroup("hyperloglog", level=6)
+commands: Final = CommandGroup("hyperloglog")
 
 # Elements are limited in size, because every node hashes them in Python, under the store lock.
 ELEMENT_BYTES_MAX: Final = 64 * 1024
@@ -521,7 +521,7 @@ def pfmerge(keys: Keyspace, argv: Argv) -> Reply:
 # ---- For tests -----------------------------------------------------------------------------------
 
 
-@commands.write("PFDEBUG DECODE|ENCODING|GETREG|TODENSE key", "2.8.9 admin: RW access", level=7)
+@commands.write("PFDEBUG DECODE|ENCODING|GETREG|TODENSE key", "2.8.9 admin: RW access")
 def pfdebug(keys: Keyspace, argv: Argv) -> Reply:
     """Shows the inside of a HyperLogLog.
 

@@ -23,7 +23,7 @@ from kvstore.protocol.arguments import (
 )
 from kvstore.protocol.replies import Argv, Double, Reply
 
-commands: Final = CommandGroup("string", level=6)
+commands: Final = CommandGroup("string")
 
 _FLAGS: Final = frozenset((b"SATURATE", b"PERSIST", b"ENX"))
 _OPTIONS_WITH_VALUE: Final = frozenset(

@@ -28,7 +28,7 @@ from kvstore.protocol.arguments import (
 )
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, Reply
 
-commands: Final = CommandGroup("list", level=6)
+commands: Final = CommandGroup("list")
 
 _ENDS: Final = frozenset((b"LEFT", b"RIGHT"))
 

@@ -28,7 +28,7 @@ from kvstore.protocol.arguments import (
 )
 from kvstore.protocol.replies import Argv, Reply, SetReply
 
-commands: Final = CommandGroup("set", level=6)
+commands: Final = CommandGroup("set")
 
 # Redis stores a set of up to this many integers as a sorted intset, and replies in that order.
 _INTSET_ENTRIES_MAX: Final = 512

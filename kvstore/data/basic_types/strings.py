@@ -44,15 +44,13 @@ from kvstore.protocol.arguments import (
 )
 from kvstore.protocol.command import options_of
 from kvstore.protocol.replies import OK, Argv, Reply, reply_size_bytes
-from kvstore.version import CONDITIONS_LEVEL, EXACT_WATCH_LEVEL, REDIS_8_8_LEVEL
+from kvstore.version import EXACT_WATCH_LEVEL, REDIS_8_8_LEVEL
 
 commands: Final = CommandGroup("string")
 
 # ---- Reading -----------------------------------------------------------------------------------
 
 CONDITIONS: Final = frozenset((b"IFEQ", b"IFNE", b"IFDEQ", b"IFDNE"))
-# The options of SET and DELEX that are refused until all members support them (CONDITIONS_LEVEL).
-NEW_CONDITIONS: Final = CONDITIONS - {b"IFEQ"}
 _DIGEST_CHARACTERS: Final = 16
 
 
@@ -134,9 +132,7 @@ _DIGESTED_BYTES: Final = 16
 _COPIED_BYTES: Final = 512
 
 
-# Although DIGEST only reads, it is refused until all members support it (``level``). Within a
-# transaction it goes into the log, where an older member could not apply it.
-@commands.read("DIGEST key", "8.4.0 fast: RO access", level=CONDITIONS_LEVEL)
+@commands.read("DIGEST key", "8.4.0 fast: RO access")
 def digest(keys: Keyspace, key: bytes) -> Reply:
     """Returns a hash of a value, for the conditions IFDEQ and IFDNE; or null."""
     value = find_string(keys, key)
@@ -236,13 +232,6 @@ def _option_names(argv: Argv) -> list[bytes]:
     ]
 
 
-def _cluster_level_for_set(argv: Argv) -> int:
-    names = {*_option_names(argv)}
-    if names & CONDITIONS and names & _EXISTENCE_FLAGS:
-        return REDIS_8_8_LEVEL
-    return CONDITIONS_LEVEL if names & NEW_CONDITIONS else 1
-
-
 def split_options(
     args: Argv, flags: Set[bytes], valued: Set[bytes]
 ) -> tuple[set[bytes], dict[bytes, bytes]]:
@@ -286,7 +275,6 @@ def _build_set_options(flags: set[bytes], values: dict[bytes, bytes], command: b
     "1.0.0",
     parse_set,
     acks_before_apply=_set_always_replies_ok,
-    level_of=_cluster_level_for_set,
     line_help=("SET key value...", "Sets a key to the rest of the line. Removes its expiry."),
     line_rest=2,
 )
@@ -400,7 +388,7 @@ def mset(keys: Keyspace, args: Argv) -> Reply:
     return OK
 
 
-@commands.write("MSETNX key value [key value ...]", "1.0.1: OW insert", parse_key_values, level=4)
+@commands.write("MSETNX key value [key value ...]", "1.0.1: OW insert", parse_key_values)
 def msetnx(keys: Keyspace, args: Argv) -> Reply:
     """Sets several keys if none of them exists. Returns 1 or 0."""
     if any(keys.get(key) is not None for key in args[::2]):
@@ -436,7 +424,6 @@ def parse_msetex(argv: Argv) -> MsetexOptions:
     "MSETEX numkeys key value [key value ...] [NX|XX] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL]",
     "8.4.0: OW update",
     parse_msetex,
-    level=6,
 )
 def msetex(keys: Keyspace, parsed: MsetexOptions) -> Reply:
     """Sets several keys with one expiry, if none (NX) or all (XX) of them exist. Returns 1 or 0."""
@@ -480,15 +467,10 @@ def parse_delex(argv: Argv) -> Condition | None:
     return Condition(argv[2].upper(), argv[3])
 
 
-def _cluster_level_for_delex(argv: Argv) -> int:
-    return CONDITIONS_LEVEL if len(argv) > 2 and argv[2].upper() in NEW_CONDITIONS else 1
-
-
 @commands.write(
     "DELEX key [IFEQ value|IFNE value|IFDEQ digest|IFDNE digest]",
     "8.4.0 fast allow_oom: RW delete",
     parse_delex,
-    level_of=_cluster_level_for_delex,
 )
 def delex(keys: Keyspace, key: bytes, condition: Condition | None) -> Reply:
     """Deletes a key if the condition holds. Returns 1 or 0."""
@@ -498,11 +480,11 @@ def delex(keys: Keyspace, key: bytes, condition: Condition | None) -> Reply:
             keys.popped.discard(keys.number, key)
         return 0
     is_string = isinstance(value, bytes) or type_of(value) is LONG_STRING
-    # For IFEQ on a key that is not a string, Redis replies "Key should be of string type". Older
-    # members reply WRONGTYPE. All nodes must give the same reply, because replies are cached in the
-    # replicated state for retries. So use Redis' error only once all members do.
+    # For a key that is not a string, Redis replies "Key should be of string type". In a log below
+    # level 9, IFEQ gets WRONGTYPE instead. A replay must give the same reply, because replies are
+    # cached in the replicated state for retries.
     is_like_redis = keys.context.level >= REDIS_8_8_LEVEL
-    if condition and not is_string and (is_like_redis or condition.name in NEW_CONDITIONS):
+    if condition and not is_string and (is_like_redis or condition.name != b"IFEQ"):
         raise BadRequestError("Key should be of string type if conditions are specified")
     return _delete_if(keys, key, value, condition)
 
@@ -514,7 +496,7 @@ def _delete_if(keys: Keyspace, key: bytes, value: Value | None, condition: Condi
     return 1
 
 
-@commands.write("DELIFEQ key value", "9.0.0 fast allow_oom: RM delete", level=CONDITIONS_LEVEL)
+@commands.write("DELIFEQ key value", "9.0.0 fast allow_oom: RM delete")
 def delifeq(keys: Keyspace, key: bytes, value: bytes) -> Reply:
     """The same as DELEX key IFEQ value, in Valkey's spelling."""
     return _delete_if(keys, key, keys.get(key), Condition(b"IFEQ", value))
@@ -540,7 +522,6 @@ def parse_getex(argv: Argv) -> tuple[bytes, bytes] | None:
     "6.2.0 fast allow_oom",
     parse_getex,
     has_absolute_expiry=lambda argv: len(argv) == 4 and argv[2].upper().endswith(b"AT"),
-    level=4,
 )
 def getex(keys: Keyspace, key: bytes, option: tuple[bytes, bytes] | None) -> Reply:
     """Returns the value of a key, and sets or removes its expiry."""
@@ -575,7 +556,7 @@ def parse_setrange(argv: Argv) -> int:
     return offset
 
 
-@commands.write("SETRANGE key offset value", "2.2.0 amplifies: RW update", parse_setrange, level=4)
+@commands.write("SETRANGE key offset value", "2.2.0 amplifies: RW update", parse_setrange)
 def setrange(keys: Keyspace, key: bytes, value: bytes, offset: int) -> Reply:
     """Overwrites a part of a value. Returns its new length.
 
@@ -648,7 +629,7 @@ def parse_float_increment(argv: Argv) -> decimal.Decimal:
     return decimal.Decimal("inf") if is_infinite(argv[2]) else parse_decimal(argv[2])
 
 
-@commands.write("INCRBYFLOAT key increment", "2.6.0 fast", parse_float_increment, level=4)
+@commands.write("INCRBYFLOAT key increment", "2.6.0 fast", parse_float_increment)
 def increment_by_float(keys: Keyspace, key: bytes, amount: decimal.Decimal) -> Reply:
     """Adds to a number that can have a fraction. Returns the result."""
     old_value = find_string(keys, key)

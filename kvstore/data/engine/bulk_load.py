@@ -46,7 +46,7 @@ _FIRST: Final = itemgetter(0)
 def is_large(keys: Keyspace, count: int, size_bytes: int) -> bool:
     """Return whether a result of this size should be built in batches, to save memory.
 
-    Always False until all members can build results that way (BULK_LOAD_LEVEL).
+    Always False for a log below level 10, whose results were built in one piece.
     """
     is_known = keys.context.level >= BULK_LOAD_LEVEL
     return is_known and read_bytes(count, size_bytes) > DECODED_BYTES_MAX
@@ -70,8 +70,8 @@ def split_if_large(
 ) -> list[_T] | Iterator[list[_T]]:
     """Return the items as one list if they are few, or else as an iterator of batches.
 
-    All nodes must build a result in the same way. So while any member is too old to use batches,
-    this always returns one list.
+    All nodes must build a result in the same way. A log below level 10 was applied without batches,
+    so for its entries this always returns one list.
     """
     if keys.context.level < BULK_LOAD_LEVEL:
         return [*items]

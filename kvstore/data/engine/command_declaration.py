@@ -84,16 +84,10 @@ class _DeclareMethod(Protocol):
 class CommandGroup:
     """The commands that a module declares. ``kvstore/commands/registry.py`` names each such module."""
 
-    def __init__(self, group: str, level: int = 1) -> None:
-        """``level`` is the cluster level (feature version) that this group's write commands need.
-
-        A command's declaration may override it.
-        """
+    def __init__(self, group: str) -> None:
         self.declared: list[tuple[CommandSpec, CommandFunction]] = []  # in source order
         self.read = cast("_DeclareMethod", partial(self._declare, "read", group=group))
-        self.write = cast(
-            "_DeclareMethod", partial(self._declare, "write", group=group, level=level)
-        )
+        self.write = cast("_DeclareMethod", partial(self._declare, "write", group=group))
         # The most recently declared function, and the index in ``declared`` of its first command.
         self._last: tuple[object, int] = None, 0
 

@@ -58,11 +58,11 @@ class ExecutionContext:
         self.clock_offset_ms = 0
         self.swap_count = 0  # how often this node has swapped databases
         self.level = 1  # the cluster level: the feature version that all members support
-        # Whether all members are new enough to keep an EXPIREAT deadline as a Unix time. If not,
-        # the deadline is converted to cluster time, the clock of ``now_ms``.
+        # Whether an EXPIREAT deadline is kept as a Unix time. In a log below level 6, the deadline
+        # is converted to cluster time, the clock of ``now_ms``.
         self.supports_unix_expiry = False
-        # Whether all members are new enough to measure the idle times of pending stream entries in
-        # cluster time. Unlike Unix time, that clock does not jump when a system clock is set.
+        # Whether the idle times of pending stream entries count in cluster time, which does not
+        # jump when a system clock is set. In a log below level 7, they count in Unix time.
         self.supports_idle_times = False
         # ---- Maintained by the keyspaces ----
         self.revision = 0  # a counter that each write increments if it changes something

@@ -27,8 +27,7 @@ class KeyOverheads(NamedTuple):
 # Besides its data, each key needs two ``bytes`` objects, a version number and a dict slot. See
 # ``kvstore/data/table/``.
 KEY_OVERHEADS: Final = KeyOverheads(key_bytes=140, text_bytes=0, expiry_bytes=30)
-# Older releases need more memory per key, and the data must fit into every member. So these higher
-# overheads apply until all members run a newer release (COMPACT_KEYS_LEVEL).
+# A store below level 9 (COMPACT_KEYS_LEVEL) counts with these higher overheads.
 LEGACY_KEY_OVERHEADS: Final = KeyOverheads(key_bytes=240, text_bytes=40, expiry_bytes=165)
 BLOCK_OVERHEAD_BYTES: Final = 220  # the memory of a block in addition to its content
 

@@ -6,8 +6,8 @@ Valkey uses the same format. From version 9 on its files begin with VALKEY080, a
 other meanings there.
 
 This store writes the format of Redis 7.0, unless a hash field has an expiry, which that format
-lacks. It then writes that of Redis 7.4 or Valkey 9. Versions up to 0.14.0 put those expiries into an
-auxiliary field before the hash instead, which is still read:
+lacks. It then writes that of Redis 7.4 or Valkey 9. Nodes up to level 11 put those expiries
+into an auxiliary field before the hash instead, which is read too:
 
     kvstore-field-expiry | the key; for each field that expires: its name, 8 bytes of Unix ms
 
@@ -42,7 +42,7 @@ FIRST_OPCODE: Final = 200
 TEMPLATE, SLOT, FUNCTIONS, MODULE, IDLE, FREQUENCY = 242, 244, 245, 247, 248, 249
 AUX, RESIZE_DB, EXPIRES_MS, EXPIRES_S, DATABASE, END = 250, 251, 252, 253, 254, 255
 SLOT_IMPORT: Final = KEY_METADATA  # in Valkey's files, this opcode describes a slot import instead
-# The name of the RDB auxiliary field in which versions up to 0.14.0 saved the expiries of a hash's fields.
+# The name of the RDB auxiliary field in which nodes up to level 11 save a hash's field expiries.
 FIELD_EXPIRY: Final = b"kvstore-field-expiry"
 
 

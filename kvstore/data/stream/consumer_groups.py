@@ -152,8 +152,8 @@ class ConsumerGroup:
         """Remove a consumer and its pending entries; returns their count."""
         count = self.pending_count_of(consumer.number)
         # Nodes compare hashes of their storage blocks, so all must lay out the data identically.
-        # The faster branches below give a different layout than older versions do. So use the slow
-        # way while any member runs such a version.
+        # The faster branches below give a different layout than a log below level 8 was applied
+        # with. So replay such a log the slow way.
         if self.context.level < STREAM_CLAIMS_LEVEL:
             self.acknowledge([pending.id for pending in self.pending_of(consumer.number)])
         elif count == self.pending_count:
@@ -446,7 +446,7 @@ class EntriesReadEstimator:
         if self._stream.context.level >= REDIS_8_8_LEVEL:
             may_skip = self._is_behind_all(group) or self._has_gap_ahead(group)
         else:
-            # Until all members are upgraded, update ``read_count`` as Redis 7.0 does. Redis 7.0
+            # In a log below level 9, update ``read_count`` as Redis 7.0 does. Redis 7.0
             # simply adds 1, even if entries that the group never read were trimmed or deleted just
             # before this one.
             may_skip = number <= self._gap_id

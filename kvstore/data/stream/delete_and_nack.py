@@ -22,9 +22,8 @@ from kvstore.protocol.arguments import (
     syntax_error,
 )
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.version import STREAM_CLAIMS_LEVEL
 
-commands: Final = CommandGroup("stream", level=STREAM_CLAIMS_LEVEL)
+commands: Final = CommandGroup("stream")
 
 # ---- Deleting ----------------------------------------------------------------------------------
 

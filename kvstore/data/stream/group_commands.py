@@ -30,7 +30,6 @@ from kvstore.data.stream.ids import (
 from kvstore.data.stream.stream_commands import (
     XreadOptions,
     block_ms,
-    cluster_level_for_xreadgroup,
     entries_reply,
     parse_xread,
     xread_keys,
@@ -49,7 +48,7 @@ from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, MapReply, Reply
 from kvstore.protocol.subcommand_spec import Subcommand, SubcommandTable
 from kvstore.version import STREAM_CLAIMS_LEVEL
 
-commands: Final = CommandGroup("stream", level=6)
+commands: Final = CommandGroup("stream")
 
 
 class NoGroupError(BadRequestError):
@@ -268,7 +267,6 @@ def _parse_xreadgroup_start_id(text: bytes) -> int:
     parse_xreadgroup,
     more_keys=xread_keys,
     wait_ms=block_ms,
-    level_of=cluster_level_for_xreadgroup,
 )
 def xreadgroup(keys: Keyspace, options: XreadOptions) -> Reply:
     """Returns entries for a consumer of a group.

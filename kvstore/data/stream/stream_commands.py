@@ -29,11 +29,9 @@ from kvstore.protocol.arguments import (
     syntax_error,
     wrong_arity,
 )
-from kvstore.protocol.command import options_of
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, MapReply, Reply
-from kvstore.version import BLOCKS_LEVEL, STREAM_CLAIMS_LEVEL
 
-commands: Final = CommandGroup("stream", level=6)
+commands: Final = CommandGroup("stream")
 
 # Without LIMIT, an approximate trim removes at most this many entries, as in Redis.
 _TRIMMED_MAX: Final = 100 * NODE_ENTRIES
@@ -77,11 +75,6 @@ class TrimOptions:
         if not self.is_approximate:
             return None
         return _TRIMMED_MAX if self.limit is None else self.limit or None
-
-    @property
-    def level(self) -> int:
-        """The cluster level (feature version) that is required before these options may be used."""
-        return BLOCKS_LEVEL if self.policy is None else STREAM_CLAIMS_LEVEL
 
 
 @dataclass(slots=True)
@@ -147,7 +140,6 @@ def _parse_new_id(text: bytes) -> tuple[int, bool]:
     "[LIMIT limit]>] id field value [field value ...]",
     "5.0.0 fast: RW update",
     parse_xadd,
-    level_of=lambda argv: options_of(argv, parse_xadd).trimming.level,
 )
 def xadd(keys: Keyspace, key: bytes, argv: Argv, options: XaddOptions) -> Reply:
     """Adds an entry to a stream. Returns its id. With the id *, the store chooses one."""
@@ -301,7 +293,6 @@ def parse_xtrim(argv: Argv) -> TrimOptions:
     "XTRIM key MAXLEN|MINID <[=] threshold|~ threshold [LIMIT limit]> [KEEPREF|DELREF|ACKED]",
     "5.0.0 allow_oom: RW delete",
     parse_xtrim,
-    level_of=lambda argv: options_of(argv, parse_xtrim).level,
 )
 def xtrim(keys: Keyspace, key: bytes, trimming: TrimOptions) -> Reply:
     """Removes the oldest entries. Returns how many."""
@@ -399,13 +390,6 @@ def _cached_if_short(read: Callable[[Argv], _T]) -> Callable[[Argv], _T]:
         return cached(tuple(argv)) if is_short else read(argv)
 
     return read_cached
-
-
-@_cached_if_short
-def cluster_level_for_xreadgroup(argv: Argv) -> int:
-    """Return the cluster level (feature version) that this XREADGROUP needs; higher with CLAIM."""
-    claims = any(option == b"CLAIM" for option, _ in _iter_xread_options(argv))
-    return STREAM_CLAIMS_LEVEL if claims else BLOCKS_LEVEL
 
 
 @_cached_if_short

@@ -37,7 +37,7 @@ from kvstore.protocol.arguments import (
 )
 from kvstore.protocol.replies import NULL_ARRAY, Argv, Double, Reply
 
-commands: Final = CommandGroup("geo", level=6)
+commands: Final = CommandGroup("geo")
 
 # ---- Arguments ---------------------------------------------------------------------------------
 

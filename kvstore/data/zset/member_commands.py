@@ -45,7 +45,7 @@ from kvstore.protocol.replies import (
     concatenated,
 )
 
-commands: Final = CommandGroup("sorted-set", level=6)
+commands: Final = CommandGroup("sorted-set")
 
 # ---- Reading -----------------------------------------------------------------------------------
 

@@ -29,7 +29,7 @@ from kvstore.protocol.arguments import parse_int, syntax_error, try_parse_double
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.version import NAME_ORDER_LEVEL
 
-commands: Final = CommandGroup("sorted-set", level=6)
+commands: Final = CommandGroup("sorted-set")
 
 _T = TypeVar("_T")
 

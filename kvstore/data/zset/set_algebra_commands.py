@@ -34,7 +34,7 @@ from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import parse_double, parse_int, parse_limit, syntax_error
 from kvstore.protocol.replies import Argv, Reply
 
-commands: Final = CommandGroup("sorted-set", level=6)
+commands: Final = CommandGroup("sorted-set")
 
 # ---- Arguments ---------------------------------------------------------------------------------
 

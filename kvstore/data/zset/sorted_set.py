@@ -198,10 +198,10 @@ class SortedSet:
 
     def delete(self, start: int, stop: int) -> None:
         """Remove the members with ranks in [start, stop)."""
-        # Clearing the maps is the fastest way to remove all members. But older versions empty a set
-        # of up to FEW_NAMES_MAX members one member at a time, so this version must too. Such a
-        # removal can merge and split blocks, and a split takes a new block id. All nodes must agree
-        # on the next free id.
+        # Clearing the maps is the fastest way to remove all members. But at every level, a set of
+        # up to FEW_NAMES_MAX members is emptied one member at a time. Such a removal can merge and
+        # split blocks, and a split takes a new block id. All nodes, and every replay of the log,
+        # must agree on the next free id.
         if start <= 0 and stop >= len(self) > FEW_NAMES_MAX:
             self._scores.clear()
             self._order.clear()

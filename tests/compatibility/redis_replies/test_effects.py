@@ -29,7 +29,6 @@ from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write, encode_
 from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
-from kvstore.version import PROGRAM
 from tests.compatibility.redis_replies import newer
 from tests.compatibility.redis_replies.histories import random_writes
 from tests.compatibility.redis_replies.servers import Connection, redis_server
@@ -112,7 +111,7 @@ class _History:
 
     def _apply(self, writes: Sequence[Write]) -> None:
         index = self.store.applied_index + 1
-        self.store.apply(index, encode_batch(self._now_ms, writes, PROGRAM.level))
+        self.store.apply(index, encode_batch(self._now_ms, writes))
 
 
 @pytest.mark.parametrize(

@@ -411,7 +411,6 @@ def proposer(store: Any, apply: Callable[..., list[Any]]) -> Propose:
     from kvstore.protocol.resp import encode_request
     from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch, encode_set_commands
     from kvstore.state.transactions import encode_exec
-    from kvstore.version import PROGRAM
 
     def propose(
         *commands: Args,
@@ -428,7 +427,7 @@ def proposer(store: Any, apply: Callable[..., list[Any]]) -> Propose:
             sets = parse_fast_path_sets(data, data.split(b"\r\n"))
             payload = encode_set_commands(now_ms, sets, **header)
         else:
-            payload = encode_batch(now_ms, writes, PROGRAM.level, **header)
+            payload = encode_batch(now_ms, writes, **header)
         return [reply for reply, _ in apply(payload, is_hashed=True)]
 
     return propose
@@ -465,7 +464,6 @@ def main(program: str, commit: str) -> None:
     )
     from kvstore.state.store import KeyValueStore
     from kvstore.state.transactions import encode_exec
-    from kvstore.version import PROGRAM
 
     rng = random.Random(commit)
     store, now_ms, lines = KeyValueStore(), _BEGIN_MS, bytearray()
@@ -477,7 +475,7 @@ def main(program: str, commit: str) -> None:
         lines.extend(RECORD.pack(len(payload), state_hash) + payload)
         return results
 
-    apply(encode_batch(now_ms, [(NO_ENVELOPE, [b"LEVEL", b"10", b"0.9.0"])], 1))
+    apply(encode_batch(now_ms, [(NO_ENVELOPE, [b"LEVEL", b"10", b"0.9.0"])]))
     propose = proposer(store, apply)
     record_upgrade(store, propose)
     record_races(store, propose)
@@ -486,9 +484,9 @@ def main(program: str, commit: str) -> None:
     now_ms = store.last_stamp_ms
     for argv in growing(rng):
         now_ms += rng.randrange(50)
-        apply(encode_batch(now_ms, [(NO_ENVELOPE, [*argv])], PROGRAM.level))
+        apply(encode_batch(now_ms, [(NO_ENVELOPE, [*argv])]))
     draw = [(NO_ENVELOPE, [b"SPOP", b"S"]), (NO_ENVELOPE, [b"SADD", b"S", b"back"])]
-    apply(encode_batch(now_ms, [(NO_ENVELOPE, encode_exec(draw * 9)), *draw * 9], PROGRAM.level))
+    apply(encode_batch(now_ms, [(NO_ENVELOPE, encode_exec(draw * 9)), *draw * 9]))
     requests = random_writes(rng)
     for number in range(100):  # Mix batch session writes with fences and ACL changes.
         now_ms += rng.randrange(50)
@@ -497,19 +495,19 @@ def main(program: str, commit: str) -> None:
         change = [b"SYSTEM", name, b"%d" % store.system_version(name), rules]
         fence = [b"FENCE", b"%d" % session, b"%d" % batch, b"1"]
         writes = [(NO_ENVELOPE, change if number % 3 else fence)]
-        apply(encode_batch(now_ms, writes, PROGRAM.level))
+        apply(encode_batch(now_ms, writes))
         tags = [BatchTag(session, batch, 0, position, 0) for position in range(3)]
         writes = [(Envelope(batch_tag=tag), next(requests)) for tag in tags]
-        apply(encode_batch(now_ms, writes, PROGRAM.level))
+        apply(encode_batch(now_ms, writes))
     for _ in range(_ENTRIES):
         now_ms += rng.choice((0, 0, 0, 1, 20, 2000))
         count = rng.choice((1, 1, 1, 3))
         writes = [(IN_DATABASE[rng.choice((0, 0, 0, 1))], next(requests)) for _ in range(count)]
         if rng.random() < 0.2:
             writes = [(NO_ENVELOPE, encode_exec(writes))]
-        apply(encode_batch(now_ms, writes, PROGRAM.level))
+        apply(encode_batch(now_ms, writes))
     while store.applied_index % HASHED:
-        apply(encode_batch(now_ms, [(NO_ENVELOPE, [b"SET", b"end", b"1"])], PROGRAM.level))
+        apply(encode_batch(now_ms, [(NO_ENVELOPE, [b"SET", b"end", b"1"])]))
     Path(__file__).with_name(f"{commit}.log.xz").write_bytes(lzma.compress(bytes(lines), preset=9))
 
 

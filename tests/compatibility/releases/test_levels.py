@@ -5,11 +5,9 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-import pytest
-
 from kvstore.commands.registry import COMMANDS, INTERNAL_TABLE, required_cluster_level
 from kvstore.protocol.command_spec import CommandSpec
-from kvstore.version import PROGRAM
+from kvstore.version import OLDEST_PEER, PROGRAM
 from tests.support.usages import requests
 
 
@@ -31,8 +29,8 @@ def level_of(command: CommandSpec, option: str) -> int:
     return min(required_cluster_level([*map(str.encode, argv)]) for argv in with_option)
 
 
-@pytest.mark.parametrize("level", [6, 7, 8, 9, 10, 11])
-def test_new_write_commands_are_marked_as_unsupported_by_older_releases(level: int) -> None:
+def test_new_write_commands_are_marked_as_unsupported_by_the_level_before() -> None:
+    level = OLDEST_PEER.level
     known = known_at(level)
     writes = [each for each in (*COMMANDS.values(), *INTERNAL_TABLE) if "write" in each.flags]
     unknown = [
@@ -44,6 +42,5 @@ def test_new_write_commands_are_marked_as_unsupported_by_older_releases(level: i
     ]
 
     assert len(writes) > 100
-    assert unknown or level >= 8  # No level after 8 has added a write or an option.
     too_low = [(each.name, option) for each, option in unknown if level_of(each, option) <= level]
     assert not too_low, f"new writes and their new options need level={PROGRAM.level}"

@@ -18,7 +18,6 @@ from kvstore.errors import KVError
 from kvstore.protocol.resp import encode_reply, encode_request
 from kvstore.state.entry_payload import NO_ENVELOPE, Envelope, encode_batch, with_timestamp
 from kvstore.state.transactions import Watched, decode_exec, encode_exec
-from kvstore.version import PROGRAM
 from tests.compatibility.redis_replies.histories import HistoryGenerator
 from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.states import NOW
@@ -81,7 +80,7 @@ def test_command_is_looked_up_and_parsed_once(
 def test_secondary_applies_its_forwarded_write_without_parsing_it_again(parses: Mock) -> None:
     secondary, other = new_store(), new_store()
     writes = [(NO_ENVELOPE, parse_command(WRITE.encode().split()))]
-    forwarded = encode_batch(0, writes, PROGRAM.level)
+    forwarded = encode_batch(0, writes)
     secondary.cache_decoded(forwarded, 0, writes)
     for store in (secondary, other):
         store.apply(store.applied_index + 1, with_timestamp(forwarded, store.last_stamp_ms + 5))
@@ -110,11 +109,10 @@ def test_reusing_a_parsed_command_gives_the_same_result_as_parsing_it_again(coun
             commands.append(parse_command(generator.random_args()))
     options = [repr(command.options) for command in commands]
     for now_ms, command in enumerate(2 * commands, NOW):
-        assert registry.required_cluster_level(command) <= registry.COMMANDS_LEVEL
         if command.spec.name == "SCAN" or "RAND" in command.spec.name:
             continue  # such a read differs between nodes
         writes = [(NO_ENVELOPE, encode_exec([(NO_ENVELOPE, command)]))]
-        data = encode_batch(now_ms, writes, PROGRAM.level)
+        data = encode_batch(now_ms, writes)
         proposer.cache_decoded(data, now_ms, writes)
         ours, theirs = (each.apply(each.applied_index + 1, data) for each in (proposer, other))
 

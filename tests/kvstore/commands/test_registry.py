@@ -14,18 +14,16 @@ from kvstore.commands.registry import (
     INTERNAL,
     help_entries,
     lookup,
-    required_cluster_level,
     unwrap_session,
 )
 from kvstore.commands.request_parser import RequestParser
-from kvstore.data.dump import encode_dump
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.protocol.arguments import INT64_MAX, INT64_MIN, parse_int
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.glob_patterns import PATTERN_BYTES_MAX
 from kvstore.protocol.hash_slot import crc16_slot
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
-from kvstore.version import BLOCKS_LEVEL, NEW_DUMPS_LEVEL, PROGRAM, USERS_LEVEL
+from kvstore.version import PROGRAM
 from tests.support.usages import least, requests
 
 _KEYS = {"key", "source", "destination", "channel"}
@@ -295,16 +293,3 @@ def test_hash_slot_uses_the_whole_key_if_the_hash_tag_is_empty_or_unclosed() -> 
     assert crc16_slot(b"{}foo") != crc16_slot(b"{}bar")
     assert crc16_slot(b"{foo") != crc16_slot(b"foo")
     assert crc16_slot(b"x{{foo}}") == crc16_slot(b"{foo")
-
-
-def test_dumped_string_can_be_restored_during_a_rolling_upgrade() -> None:
-    string, members = encode_dump(b"x"), b"\x02\x01\x01a" + bytes(10)
-
-    levels = [required_cluster_level([b"RESTORE", b"k", b"0", dump]) for dump in (string, members)]
-
-    assert levels == [USERS_LEVEL, BLOCKS_LEVEL]
-
-
-def test_key_in_a_newer_dump_format_cannot_be_restored_until_all_members_upgrade() -> None:
-    for command in (b"RESTORE", b"restore-asking"):
-        assert required_cluster_level([command, b"k", b"0", b"\x1a" + bytes(10)]) == NEW_DUMPS_LEVEL

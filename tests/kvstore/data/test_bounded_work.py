@@ -282,7 +282,7 @@ def test_xgroup_delconsumer_leaves_no_trace_of_its_pending_entries(claim: str) -
 def test_transaction_deletes_the_expired_keys_that_its_commands_name(
     line: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A member of version 0.6.0 deletes them, and all members must reach the same state."""
+    """A log of level 7 was applied by deleting them, and its replay must reach the same state."""
     monkeypatch.setattr(strings, "VALUE_BYTES_MAX", 250_000)
     store = new_store()
     write(store, b"SET", b"long", bytes(100_000))

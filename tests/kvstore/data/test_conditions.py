@@ -10,33 +10,11 @@ import pytest
 from benchmarks.blocks import new_store
 from kvstore.access.command_rules import categories_of
 from kvstore.commands.dispatch import can_ack_before_apply
-from kvstore.commands.registry import COMMANDS, required_cluster_level
+from kvstore.commands.registry import COMMANDS
 from kvstore.data.engine.value_types import WrongTypeError
 from kvstore.protocol.replies import OK, LazyReply
 from kvstore.state.store import KeyValueStore
 from tests.support.states import NOW, read_one, write, write_lines
-
-
-@pytest.mark.parametrize(
-    ("line", "level"),
-    [
-        ("SET k v IFEQ IFNE", 1),
-        ("SET IFNE IFNE GET", 1),
-        ("DELEX k IFEQ IFNE", 1),
-        ("SET k v EX 5 ifne old", 8),
-        ("SET k v IFDEQ digest", 8),
-        ("DELEX k IFDNE digest", 8),
-        ("DELIFEQ k v", 8),
-        ("DIGEST k", 8),
-        ("SET k v IFEQ XX", 1),
-        ("SET k v IFEQ old xx", 9),
-        ("SET k v IFNE old GET NX", 9),
-    ],
-)
-def test_newer_options_for_conditional_writes_require_all_members_to_be_upgraded(
-    line: str, level: int
-) -> None:
-    assert required_cluster_level(line.encode().split()) == level
 
 
 def test_conditional_set_command_is_not_acknowledged_before_it_is_applied() -> None:
@@ -53,9 +31,7 @@ def test_delifeq_deletes_only_an_equal_string() -> None:
 
 
 @pytest.mark.parametrize(("level", "code"), [(8, "WRONGTYPE"), (9, "ERR")])
-def test_delex_keeps_its_old_error_code_until_all_members_are_upgraded(
-    level: int, code: str
-) -> None:
+def test_delex_keeps_its_old_error_code_in_a_log_below_level_9(level: int, code: str) -> None:
     store = KeyValueStore()
     write_lines(store, f"LEVEL {level} test", "RPUSH list 1")
 

@@ -135,7 +135,7 @@ def test_distance_optimization_does_not_change_geosearch_results(seed: int) -> N
 
 
 def test_geosearchstore_distances_are_bit_identical_to_earlier_versions() -> None:
-    """The checksum is that of version 0.9.0, whose nodes must reach the same state hash."""
+    """The checksum was recorded at level 10, whose logs must keep their state hashes."""
     store = grid_store()
 
     write(store, *b"GEOSEARCHSTORE b a FROMLONLAT 13.05 52.05 BYBOX 5 7 km STOREDIST".split())

@@ -67,10 +67,10 @@ def test_storage_for_large_hashes_behaves_like_a_dict_under_bulk_changes(seed: i
 
 @pytest.mark.parametrize("count", [3, 20, 500, 1990, 2000])
 @pytest.mark.parametrize("is_shuffled", [False, True])
-def test_deleting_many_fields_leaves_the_same_bytes_as_in_older_versions(
+def test_deleting_many_fields_leaves_the_same_bytes_as_in_old_logs(
     count: int, is_shuffled: bool
 ) -> None:
-    """Older versions use ``remove_all``, and their blocks must have the same hash as ours."""
+    """Old logs were applied with ``remove_all``, and their blocks must keep their hashes."""
     rng = random.Random(count)
     names = sorted(b"%b%d" % (rng.randbytes(2), number) for number in range(2000))
     removed = rng.sample(names, count) if is_shuffled else names[-count:]
@@ -100,10 +100,10 @@ def test_deleting_a_range_from_a_sorted_set_rewrites_little_data(
 
 
 @pytest.mark.parametrize("count", [3, 4, 5, 9])
-def test_emptying_a_sorted_set_gives_the_same_checksum_as_in_older_versions(
+def test_emptying_a_sorted_set_gives_the_same_checksum_as_in_old_logs(
     count: int,
 ) -> None:
-    """Older versions pop the members, which can split a block and so change the state hash."""
+    """Old logs were applied by popping the members, which can split a block and change the hash."""
     for seed in range(60):
         results = []
         for remove in (SortedSet.pop_range, SortedSet.delete):

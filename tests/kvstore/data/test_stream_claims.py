@@ -10,7 +10,6 @@ import pytest
 
 from benchmarks.blocks import new_store
 from kvstore.commands.blocking_conditions import WaitCondition, ms_until_claimable
-from kvstore.commands.registry import required_cluster_level
 from kvstore.connections.listener import TCPServer
 from kvstore.data.engine.value_types import STREAM
 from kvstore.data.stream.stream_state import open_stream
@@ -40,24 +39,6 @@ def _claim(store: KeyValueStore, idle_ms: int, after_ms: int) -> list[tuple[byte
     """Claim entries as consumer d, and return the id, idle time and delivery count of each."""
     reply = _do(store, f"XREADGROUP GROUP g d CLAIM {idle_ms} STREAMS s >", after_ms)
     return [] if reply is NULL_ARRAY else [(each[0], *each[2:]) for each in reply[0][1]]
-
-
-@pytest.mark.parametrize(
-    ("line", "level"),
-    [
-        ("XADD ACKED * ACKED DELREF", 6),
-        ("XTRIM ACKED MAXLEN 1", 6),
-        ("XREADGROUP GROUP CLAIM CLAIM STREAMS CLAIM >", 6),
-        ("XADD s keepref * f v", 8),
-        ("XTRIM s MAXLEN 1 ACKED", 8),
-        ("XREADGROUP GROUP g c CLAIM 5 STREAMS s >", 8),
-        ("XNACK s g FAIL IDS 1 1", 8),
-    ],
-)
-def test_stream_command_requires_upgraded_members_only_if_it_uses_a_newer_feature(
-    line: str, level: int
-) -> None:
-    assert required_cluster_level(line.encode().split()) == level
 
 
 def test_xreadgroup_claim_takes_the_longest_idle_entries_first(store: KeyValueStore) -> None:
@@ -229,7 +210,7 @@ def test_xtrim_counts_unacknowledged_entries_toward_its_limit(
 def test_consumer_group_lag_after_xtrim_counts_only_remaining_entries(
     level: int, entries_read: int
 ) -> None:
-    """``entries-read`` is replicated state, so it is as in 0.7.0 until all members are upgraded."""
+    """``entries-read`` is replicated state, so a log below level 9 keeps its way of counting."""
     store = KeyValueStore()
     write_lines(store, f"LEVEL {level} test", *(f"XADD s {number} f v" for number in range(1, 8)))
     write_lines(store, "XGROUP CREATE s g 0", "XREADGROUP GROUP g c COUNT 1 STREAMS s >")

@@ -238,13 +238,13 @@ def test_stream_with_extreme_delivery_times_can_be_dumped_and_restored() -> None
             assert write(store, b"RESTORE", b"copy", b"0", dump, b"REPLACE") is OK
 
 
-def test_stream_idle_times_from_an_older_version_stay_valid_after_an_upgrade(
+def test_stream_idle_times_from_level_6_stay_valid_after_an_upgrade(
     tmp_path: Path,
 ) -> None:
-    """Before the upgrade, the state must be identical to that of a member of version 0.5.0."""
+    """Before the upgrade, the state must be identical to the one recorded at level 6."""
     store = store_with_work(level=6)
     write_lines(store, "CLOCK -600000", "XCLAIM s g bob 0 1-2 TIME 5 FORCE")
-    assert store.state_hash == 0x2267F3B3B  # the hash in version 0.5.0
+    assert store.state_hash == 0x2267F3B3B
 
     write(store, b"LEVEL", b"%d" % IDLE_TIMES_LEVEL, b"test")
     with open_db(tmp_path) as db:

@@ -37,6 +37,7 @@ from kvstore.protocol.replies import join_encoded
 from kvstore.protocol.resp import encode_request
 from kvstore.service.service import Service
 from kvstore.state.entry_payload import decode_payload
+from kvstore.version import PROGRAM
 from raft.core.errors import NoLeaderError, OutcomeUnknownError, RaftError
 from raft.requests.pending import PendingRequest
 from tests.raft.support.clock import SteppedClock
@@ -566,9 +567,15 @@ def test_xreadgroup_is_handled_as_a_plain_write_unless_it_may_block() -> None:
     )
 
 
-def test_newer_read_command_never_skips_the_check_for_outdated_members() -> None:
-    assert dispatch.simple_request_kind(dispatch.parse_commands([[b"STRLEN", b"k"]])) == "read"
-    assert dispatch.simple_request_kind(dispatch.parse_commands([[b"DIGEST", b"k"]])) == ""
+def test_newer_read_command_never_skips_the_check_for_outdated_members(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    spec = registry.COMMANDS["STRLEN"]
+    assert dispatch._simple_kind_of(spec) == "read"
+
+    monkeypatch.setattr(spec, "level", PROGRAM.level)
+
+    assert dispatch._simple_kind_of(spec) == ""
 
 
 @pytest.mark.slow

@@ -70,7 +70,7 @@ def become(client: Client, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
         case "closing":
             client.drain()
         case "writes paused":
-            service.pause.set_unreplicated(60_000, only_writes=True)
+            service.pause_clients(60_000, only_writes=True)
         case "disk full":
             monkeypatch.setattr(service, "write_rejection", lambda: NoSpaceError("full"))
 

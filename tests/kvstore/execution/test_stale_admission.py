@@ -458,7 +458,11 @@ def payloads(acl_revision, now_ms=NOW, user=b""):
         encode_set_commands(now_ms, sets, [(BatchTag(1, 1, 0, 0, 0), 1)], acl_revision, user),
         *(
             encode_batch(
-                now_ms, [(each, [b"INCR", b"n"])], PROGRAM.level, acl_revision, limit, user
+                now_ms,
+                [(each, [b"INCR", b"n"])],
+                acl_revision=acl_revision,
+                memory_limit=limit,
+                user=user,
             )
             for each, limit in zip(IN_DATABASE, (0, 0, 2**30), strict=False)
         ),
@@ -530,7 +534,7 @@ def test_async_replication_does_not_assume_a_write_succeeds_after_an_acl_change(
     machine, admitted = node.machine, node.store.acl_revision
     for name in (USER + b"ann", PAUSE_KEY):
         argv = [b"SYSTEM", name, b"0", b"x" * 60_000]
-        assert machine.may_refuse_others(encode_batch(1, [(IN_DATABASE[0], argv)], PROGRAM.level))
+        assert machine.may_refuse_others(encode_batch(1, [(IN_DATABASE[0], argv)]))
     assert not any(map(machine.may_refuse, payloads(admitted)))
 
     set_user(node, "bob", "+get")

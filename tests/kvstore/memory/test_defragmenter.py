@@ -53,7 +53,7 @@ def test_defragmentation_between_writes_changes_no_reply_or_saved_data(monkeypat
         for number in range(60):
             flushes = [store.begin_flush() for store in stores]
             for command in islice(writes, 30):
-                payload = encode_batch(NOW + 100 * number, [command], PROGRAM.level)
+                payload = encode_batch(NOW + 100 * number, [command])
                 moved, unmoved = (repr(apply_one(store, payload)) for store in stores)
                 assert moved == unmoved, command
                 for _ in range(rng.randrange(80 if is_sharded else 4)):

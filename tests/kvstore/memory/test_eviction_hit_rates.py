@@ -113,7 +113,7 @@ class Cache:
             wanted_bytes = excess * store.memory_bytes // len(store)
             writes += self._evictor.choose(store.databases, wanted_bytes)
         if writes:
-            store.apply(store.applied_index + 1, encode_batch(now_ms, writes, PROGRAM.level))
+            store.apply(store.applied_index + 1, encode_batch(now_ms, writes))
         self.accesses.record(0, keys)
 
 

@@ -71,7 +71,7 @@ def test_predicted_size_of_the_next_save_is_exact_for_every_write_command():
                 if number % 100 == 0 and not has_blocks:
                     pad(store, rng)
                     save(store)
-                apply_one(store, encode_batch(NOW, [command], PROGRAM.level))
+                apply_one(store, encode_batch(NOW, [command]))
                 changing.add(registry.lookup(command[1]).name)
                 assert_is_exact(store, command)
     writes = {name for name, spec in registry.COMMANDS.items() if "write" in spec.flags}
@@ -87,7 +87,7 @@ def test_size_of_a_save_is_never_underestimated_after_failed_saves(seed):
 
     def write_some():
         for command in islice(writes, rng.randrange(20)):
-            apply_one(store, encode_batch(NOW, [command], PROGRAM.level))
+            apply_one(store, encode_batch(NOW, [command]))
 
     with small_blocks():
         store = new_store()
@@ -132,9 +132,7 @@ def test_count_of_unsaved_bytes_includes_the_replies_kept_for_client_retries():
         save(store)
         write(store, b"SESSION", b"DO", b"7", b"%d" % number, b"1", b"GETSET", b"k", bytes(900))
         tagged = NO_ENVELOPE._replace(batch_tag=BatchTag(8, 1, 0, number - 1, 0))
-        apply_one(
-            store, encode_batch(NOW, [(tagged, [b"GETSET", b"k", bytes(900)])], PROGRAM.level)
-        )
+        apply_one(store, encode_batch(NOW, [(tagged, [b"GETSET", b"k", bytes(900)])]))
         counted_bytes = store.unsaved_bytes
         assert (1 + 2 * number) * 900 < save(store)[0] <= counted_bytes
 

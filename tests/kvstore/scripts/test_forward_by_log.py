@@ -25,7 +25,7 @@ from kvstore.state.forwarded_script_entries import (
 from kvstore.state.local.apply_observers import ScriptResult
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
-from kvstore.version import CALLS_LEVEL, PROGRAM, SCRIPT_MESSAGES_LEVEL
+from kvstore.version import PROGRAM
 from raft.core.errors import OutcomeUnknownError
 from raft.requests.pending import PendingRequest
 from tests.raft.support.clock import SteppedClock
@@ -34,6 +34,12 @@ from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.states import read_one, write
 
 INCREMENT = [b"EVAL", b"return redis.call('INCR', KEYS[1])", b"1", b"n"]
+
+
+@pytest.fixture(autouse=True)
+def _forwards_by_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make every request too long for a message."""
+    monkeypatch.setattr("kvstore.scripts.forwarded.MESSAGE_BYTES_MAX", 0)
 
 
 @pytest.fixture
@@ -122,17 +128,14 @@ def at_a_primary(
     propose: Callable[[Sequence[Write], Callable[[PendingRequest], None]], None] = lambda *_: None,
     run: Callable[[Sequence[ScriptRequest]], None] = lambda _: None,
     kill: Callable[[str], None] = lambda _: None,
-    level: int = SCRIPT_MESSAGES_LEVEL - 1,
     wants_argv: bool = False,
 ) -> ScriptForwarder:
     """Return the script forwarder of a primary whose state has these pending script requests."""
-    clock, cluster_level = SimpleNamespace(now_ms=now_ms), SimpleNamespace(level=level)
+    clock = SimpleNamespace(now_ms=now_ms)
     machine = cast(
         Any,
         SimpleNamespace(
-            store=SimpleNamespace(
-                forwarded_scripts=jobs, cluster_level=cluster_level, system_value=lambda _: None
-            ),
+            store=SimpleNamespace(forwarded_scripts=jobs, system_value=lambda _: None),
             local=Mock(has_blocked_clients=False),
             add_observer=lambda _: None,
         ),
@@ -254,15 +257,13 @@ def test_forwarded_transaction_sends_each_script_body_only_once() -> None:
     assert text.count(sha) == 99
 
 
-@pytest.mark.parametrize("level", [CALLS_LEVEL - 1, CALLS_LEVEL])
-def test_secondary_tells_the_primary_when_a_client_is_monitoring_scripts(level: int) -> None:
+def test_secondary_tells_the_primary_when_a_client_is_monitoring_scripts() -> None:
     logged: list[Argv] = []
     begun: list[ScriptRequest] = []
     at_a_primary(
         {},
         lambda: 0,
         propose=lambda writes, _: logged.extend(argv for _, argv in writes),
-        level=level,
         wants_argv=True,
     ).forward(
         [
@@ -282,15 +283,12 @@ def test_secondary_tells_the_primary_when_a_client_is_monitoring_scripts(level: 
 
     at_a_primary({name: text}, lambda: 0, run=begun.extend).cron()
 
-    assert [(job.commands, job.wants_argv) for job in begun] == [
-        ([(NO_ENVELOPE, INCREMENT)], level == CALLS_LEVEL)
-    ]
+    assert [(job.commands, job.wants_argv) for job in begun] == [([(NO_ENVELOPE, INCREMENT)], True)]
 
 
 def test_pending_script_gets_an_unknown_outcome_when_a_snapshot_is_installed(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.scripts.forwarded.MESSAGE_BYTES_MAX", 0)
     jobs = server.service.forwarded_scripts
     monkeypatch.setattr(jobs._by_log, "_submit", lambda _: None)
     ends: SimpleQueue[Outcome] = SimpleQueue()

@@ -61,7 +61,7 @@ class Side:
         self.node.internal.writable_leader = lambda: self.leader
         self.node.peers.has_backlog.return_value = False
         self.node.call_soon = lambda call: call()
-        self.node.peers.send = lambda _, data, level: self.messages.append(data)
+        self.node.peers.send = lambda _, data: self.messages.append(data)
         machine = SimpleNamespace(store=self.store, local=self.store.local, add_observer=Mock())
         self.cache = ScriptCache(machine)
         self.forwarder = ScriptForwarder(

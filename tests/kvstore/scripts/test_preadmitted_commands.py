@@ -18,7 +18,7 @@ from kvstore.scripts.runner import ScriptRunner
 from kvstore.scripts.worker_cache_sync import SentRows
 from kvstore.scripts.worker_protocol import ScriptBatchHeader
 from kvstore.state.store import KeyValueStore
-from kvstore.version import PROGRAM
+from kvstore.version import OLDEST_PEER, PROGRAM
 from tests.support.states import NOW, write
 
 pytest.importorskip("lupa")
@@ -97,7 +97,7 @@ def some_calls(rng: random.Random) -> list[Argv]:
         Conditions(rejection=b"OOM no memory"),
         Conditions(rejection=b"OOM no memory", shebang=b"#!lua flags=allow-oom\n"),
         Conditions(permissions=b"~s* %R~hash %W~list +@all -@sortedset"),
-        Conditions(level=6),
+        Conditions(level=OLDEST_PEER.level),
     ],
 )
 def test_skipping_redundant_checks_does_not_change_the_results_of_a_script(

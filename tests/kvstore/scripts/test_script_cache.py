@@ -8,15 +8,12 @@ from pathlib import Path
 import pytest
 
 from kvstore.connections.listener import TCPServer
-from kvstore.errors import KVError
-from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.scripts.script_cache import sha_of
 from kvstore.state.store import KeyValueStore
 from kvstore.state.system_keys import SCRIPT
 from kvstore.version import PROGRAM
 from tests.support.in_process.prompt_node import agree_on, client_of
-from tests.support.processes.cluster import SHORT_TIMERS, Cluster
-from tests.support.processes.older_server import older_program
+from tests.support.processes.cluster import Cluster
 from tests.support.states import flush, load, open_db, write
 
 
@@ -166,26 +163,3 @@ def test_loaded_script_survives_a_rolling_restart(
             assert client.ask("SCRIPT", "EXISTS", sha, "0" * 40) == [1, 0]
             assert client.ask("EVALSHA", sha, "0") == b"x" * 5_000_000
     trio.resume(hung)
-
-
-@pytest.mark.cluster
-@pytest.mark.proof
-def test_script_cache_works_in_a_cluster_that_includes_a_0_5_0_node(tmp_path: Path) -> None:
-    """Version 0.5.0 cannot replicate scripts, so each node keeps its own cache in such a cluster."""
-    older = older_program(tmp_path / "older", "0.5.0")
-    code, sha = script("loaded")
-    with Cluster(*SHORT_TIMERS, server_script=older) as cluster:
-        cluster.run_program(SERVER_SCRIPT)
-        for node_id in ("node3", "node2"):
-            cluster.kill(node_id)
-            cluster.heal()
-        for node_id in cluster.node_ids:
-            with cluster.resp(node_id) as client:
-                assert client.ask("SCRIPT", "LOAD", code) == sha.encode()
-                assert client.ask("SCRIPT", "EXISTS", sha) == [1]
-                assert client.ask("EVALSHA", sha, "0") == b"loaded"
-                assert client.ask("SCRIPT", "FLUSH") == "OK"
-                assert client.ask("SCRIPT", "EXISTS", sha) == [0]
-                for line in ("SLOWLOG GET", "ACL LOG", "FUNCTION STATS", "CONFIG RESETSTAT"):
-                    assert not isinstance(client.ask(*line.split()), KVError), line
-        cluster.await_in_sync()

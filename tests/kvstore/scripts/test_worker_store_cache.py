@@ -88,7 +88,7 @@ class StoreAndWorker:
         self._context = ExecutionContext()
         self._context.set_cluster_settings(PROGRAM.level, 0)
         self._sent = SentRows(self.store)
-        self._copy = WorkerState(self._context, self._ask, PROGRAM.level)
+        self._copy = WorkerState(self._context, self._ask)
         self.now_ms = NOW
         self.questions_count = 0
         self.answered_bytes = self.answer_bytes_max = self.answer_rows_max = 0
@@ -111,7 +111,7 @@ class StoreAndWorker:
         if not self._sent.is_valid_for(self.store):
             self._sent.close()
             self._sent = SentRows(self.store)
-            self._copy = WorkerState(self._context, self._ask, PROGRAM.level)
+            self._copy = WorkerState(self._context, self._ask)
         named_rows = self._sent.unsent_rows({0: named})
         self._copy.discard_changes(rows := [*self._sent.changed_rows(), *named_rows])
         self._copy.load_rows(rows)

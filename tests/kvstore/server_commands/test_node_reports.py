@@ -13,7 +13,6 @@ from kvstore.connections.listener import TCPServer
 from kvstore.server_commands import info
 from kvstore.server_commands.admin_commands import cluster_fields
 from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch
-from kvstore.version import PROGRAM
 from tests.support.in_process.local_cluster import local_cluster
 from tests.support.in_process.prompt_node import PromptNode, client_of
 
@@ -63,7 +62,7 @@ def test_reported_state_hash_excludes_a_half_applied_entry(
     store = node.store
     before = store.applied_index, f"{store.state_hash:016x}"
     writes = [(NO_ENVELOPE, [b"INCR", key]) for key in (b"a", b"b")]
-    next(store.apply_steps(store.applied_index + 1, encode_batch(1, writes, PROGRAM.level)))
+    next(store.apply_steps(store.applied_index + 1, encode_batch(1, writes)))
     assert f"{store.state_hash:016x}" != before[1]
 
     with client_of(server) as client:

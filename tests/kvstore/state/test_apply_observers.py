@@ -138,7 +138,7 @@ def test_change_listener_sees_a_transaction_as_one_write(
 ) -> None:
     args = encode_exec([(NO_ENVELOPE, [b"SET", b"a", b"1"]), (NO_ENVELOPE, [b"INCR", b"a"])])
 
-    assert followed.apply_entry(encode_batch(1, [(NO_ENVELOPE, args)], PROGRAM.level)) == [
+    assert followed.apply_entry(encode_batch(1, [(NO_ENVELOPE, args)])) == [
         (2, b"SET", [(0, b"a")], []),
         (2, b"INCR", [(0, b"a")], []),
         "end",
@@ -303,7 +303,7 @@ def test_writes_are_still_applied_when_a_change_listener_fails(
     )
     assert sets is not None
     for entry in (
-        encode_batch(1, [(NO_ENVELOPE, args)], PROGRAM.level),
+        encode_batch(1, [(NO_ENVELOPE, args)]),
         encode_set_commands(1, sets),
     ):
         assert other.apply_entry(entry) == followed.apply_entry(entry)

@@ -11,7 +11,6 @@ from zlib import crc32
 import pytest
 
 from benchmarks.blocks import new_store
-from kvstore.commands.registry import required_cluster_level
 from kvstore.errors import KVError
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import CRLF, parse_fast_path_sets
@@ -29,7 +28,6 @@ from kvstore.state.entry_payload import (
 )
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import ReadVersion, encode_exec
-from kvstore.version import PROGRAM
 from tests.kvstore.commands.test_undo_blocking_pop import BEFORE, TAKES, contents
 from tests.support.states import flush, load, open_db, read_one
 from tests.support.stored_rows import StoredRows
@@ -48,7 +46,7 @@ class Node:
         return [r.resp_code if isinstance(r, KVError) else r for r, _ in results]
 
     def write(self, argv, envelope=NO_ENVELOPE):
-        return self.apply(encode_batch(self.now_ms, [(envelope, argv)], PROGRAM.level))[0]
+        return self.apply(encode_batch(self.now_ms, [(envelope, argv)]))[0]
 
     def do(self, line: str, session=1, batch=0, attempt=0, position=0):
         tag = BatchTag(session, FIRST + batch, attempt, position, 0)
@@ -225,7 +223,7 @@ def test_write_keeps_its_database_and_session_when_encoded_in_the_raft_log():
     envelopes = [Envelope(3, (1, 2, 1), tag), NO_ENVELOPE, Envelope(batch_tag=tag)]
     writes = [(envelope, [b"INCR", b"n"]) for envelope in envelopes]
 
-    assert decode_payload(encode_batch(NOW, writes, PROGRAM.level)) == (NOW, writes)
+    assert decode_payload(encode_batch(NOW, writes)) == (NOW, writes)
     assert [split_envelope(inline_envelope(write)) for write in writes] == writes
 
 
@@ -311,7 +309,7 @@ def test_memory_for_popped_elements_that_may_be_put_back_is_limited():
         node.write([b"RPUSH", b"q", b"x" * size_bytes])
         node.do(f"DELIVER {session}:{session}:{FIRST} BLPOP q 0", session)
         ack = NO_ENVELOPE, [b"ONCE", b"ACK", *numbers(session, FIRST)]
-        node.apply(encode_batch(NOW, [ack], PROGRAM.level, memory_limit=limit))
+        node.apply(encode_batch(NOW, [ack], memory_limit=limit))
 
     assert [nack(node, session) for session in range(1, 6)] == [0, 0, 1, 1, 0]
 
@@ -325,8 +323,6 @@ def test_confirmed_pop_gives_the_same_data_checksum_as_in_version_0_7():
 
     head = struct.pack(">QQHHQ", 1, FIRST + 1, 0, 1, FIRST)
     assert node.store.sessions.batches.hash == crc32(head)
-    assert required_cluster_level(b"ONCE ACK 1 1".split()) == 8
-    assert required_cluster_level(b"once nack 1 1".split()) == 9
 
 
 @pytest.mark.parametrize("seed", range(20))

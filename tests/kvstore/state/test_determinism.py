@@ -23,7 +23,6 @@ from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write, encode_
 from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import ReadVersion, encode_exec
-from kvstore.version import PROGRAM
 from tests.compatibility.redis_replies.histories import HistoryGenerator
 from tests.support.effects import RecordedEffects
 from tests.support.states import NOW, read_one, small_blocks
@@ -78,7 +77,7 @@ def _run(
 
 
 def _apply(store: KeyValueStore, now_ms: int, writes: Sequence[Write]) -> list[tuple[bytes, int]]:
-    payload = encode_batch(now_ms, writes, PROGRAM.level)
+    payload = encode_batch(now_ms, writes)
     results = store.apply(store.applied_index + 1, payload)
     return [(encode_reply(reply), revision) for reply, revision in results]
 

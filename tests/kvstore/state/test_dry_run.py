@@ -42,8 +42,7 @@ def new_store(level=PROGRAM.level):
 def apply_within(store, headroom_bytes, command):
     """Apply one write with a memory limit ``headroom_bytes`` above the data, or none if None."""
     limit = 0 if headroom_bytes is None else max(1, store.keys.data_bytes + headroom_bytes)
-    level = store.cluster_level.level
-    return apply_one(store, encode_batch(NOW, [command], level, memory_limit=limit))
+    return apply_one(store, encode_batch(NOW, [command], memory_limit=limit))
 
 
 def transaction(*lines):
@@ -167,7 +166,7 @@ def test_transaction_that_cannot_run_out_of_memory_midway_needs_no_trial_run(sto
     ]
 
 
-def test_cluster_with_older_nodes_continues_a_transaction_after_an_oom_error():
+def test_log_below_level_10_continues_a_transaction_after_an_oom_error():
     store = new_store(ATOMIC_REFUSALS_LEVEL - 1)
 
     refused, stored = apply_within(store, 0, transaction(f"SETRANGE a {MB} x", "SET b 1"))

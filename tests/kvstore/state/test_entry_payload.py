@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 import tracemalloc
+from collections.abc import Callable
 from itertools import pairwise
 
 import pytest
@@ -17,12 +18,12 @@ from kvstore.state.entry_payload import (
     Envelope,
     Write,
     decode_payload,
+    encode_argvs,
     encode_batch,
     encode_payload,
     inline_envelope,
     pack_into_entries,
 )
-from kvstore.version import ENVELOPES_LEVEL, USERS_LEVEL
 from raft.core.limits import SHARED_ENTRY_BYTES_MAX
 
 NOW_MS = 1_800_000_000_000
@@ -36,12 +37,28 @@ ARGVS = st.lists(st.binary(max_size=40), max_size=11).map(lambda rest: [b"SET", 
 WRITES = st.lists(st.tuples(ENVELOPES, ARGVS), min_size=1, max_size=12)
 
 
+def encode_format_2(now_ms: int, writes: list[Write]) -> bytes:
+    """Encode the first write as a log of level 1 has it. Without a session, that is format 1."""
+    (database, session_tag, _), argv = writes[0]
+    if session_tag is None or database:
+        return encode_payload(now_ms, inline_envelope(writes[0]))
+    return struct.pack(">BQQQ", 2, *session_tag) + encode_payload(now_ms, argv)
+
+
+def encode_format_3(now_ms: int, writes: list[Write]) -> bytes:
+    """Encode the writes as a log of level 4 has them."""
+    return encode_argvs(now_ms, [*map(inline_envelope, writes)])
+
+
+Encoder = Callable[[int, list[Write]], bytes]
+
+
 @pytest.mark.slow
-@given(TIMESTAMPS, WRITES, st.sampled_from([USERS_LEVEL, ENVELOPES_LEVEL]))
+@given(TIMESTAMPS, WRITES, st.sampled_from([encode_format_3, encode_batch]))
 def test_batch_of_writes_round_trips_through_a_log_entry(
-    now_ms: int, writes: list[Write], level: int
+    now_ms: int, writes: list[Write], encode: Encoder
 ) -> None:
-    assert decode_payload(encode_batch(now_ms, writes, level)) == (now_ms, writes)
+    assert decode_payload(encode(now_ms, writes)) == (now_ms, writes)
 
 
 @pytest.mark.slow
@@ -50,6 +67,7 @@ def test_single_write_is_unchanged_after_encoding_and_decoding_a_log_entry(
     now_ms: int, write: Write
 ) -> None:
     assert decode_payload(encode_payload(now_ms, inline_envelope(write))) == (now_ms, [write])
+    assert decode_payload(encode_format_2(now_ms, [write])) == (now_ms, [write])
 
 
 @pytest.mark.slow
@@ -59,7 +77,7 @@ def test_writes_are_packed_into_log_entries_of_bounded_size(sizes: list[int]) ->
     writes = [(NO_ENVELOPE, [b"%d" % number, bytes(size)]) for number, size in enumerate(sizes)]
 
     entries = []
-    for payload, batch in pack_into_entries(NOW_MS, writes, ENVELOPES_LEVEL):
+    for payload, batch in pack_into_entries(NOW_MS, writes):
         assert decode_payload(payload) == (NOW_MS, batch)
         entries.append([4 + 4 * len(argv) + sum(map(len, argv)) for _, argv in batch])
 
@@ -71,12 +89,14 @@ def test_writes_are_packed_into_log_entries_of_bounded_size(sizes: list[int]) ->
 
 @pytest.mark.slow
 @given(
-    WRITES, st.sampled_from([1, USERS_LEVEL, ENVELOPES_LEVEL]), st.binary(min_size=1, max_size=5)
+    WRITES,
+    st.sampled_from([encode_format_2, encode_format_3, encode_batch]),
+    st.binary(min_size=1, max_size=5),
 )
 def test_truncated_or_extended_entry_payload_is_rejected(
-    writes: list[Write], level: int, more: bytes
+    writes: list[Write], encode: Encoder, more: bytes
 ) -> None:
-    (payload, _), *_ = pack_into_entries(NOW_MS, writes, level)
+    payload = encode(NOW_MS, writes)
 
     for length in range(len(payload)):
         with pytest.raises(ValueError, match="payload"):
@@ -123,7 +143,7 @@ def test_entry_payload_with_huge_counts_is_rejected_without_allocating(data: byt
 
 
 def test_entry_payload_in_a_newer_format_is_rejected() -> None:
-    payload = encode_batch(0, [(NO_ENVELOPE, [b"PING"])], ENVELOPES_LEVEL)
+    payload = encode_batch(0, [(NO_ENVELOPE, [b"PING"])])
 
     with pytest.raises(ValueError, match="unknown payload format 5"):
         decode_payload(b"\x05" + payload[1:])

@@ -310,8 +310,8 @@ def test_keys_expire_on_time_despite_random_clock_jumps(seed: int) -> None:
 # ---- Levels ------------------------------------------------------------------------------------
 
 
-def test_key_versions_keep_growing_after_an_upgrade_from_the_first_release() -> None:
-    """The first release used log indexes as versions and session ids. None may be reused."""
+def test_key_versions_keep_growing_after_an_upgrade_from_level_1() -> None:
+    """Level 1 uses log indexes as versions and session ids. None may be reused."""
     store = KeyValueStore()
     session = write(store, b"SESSION", b"OPEN")
     write(store, b"SET", b"k", b"1")

@@ -83,7 +83,7 @@ def fill(store):
     write_lines(store, "PEXPIRE q 9000", "RENAME q renamed")
     write_lines(store, "SESSION OPEN 7", "SESSION DO 7 1 1 INCR n", "JOB name text")
     tagged = Envelope(batch_tag=BatchTag(9, 1, 0, 0, 0)), [b"INCR", b"n"]
-    apply_one(store, encode_batch(NOW, [tagged], PROGRAM.level))
+    apply_one(store, encode_batch(NOW, [tagged]))
     for name, text in {
         b"user ann": b"on",
         b"user bob": b"on",

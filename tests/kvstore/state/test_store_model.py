@@ -164,7 +164,7 @@ def test_commands_batched_in_one_entry_behave_as_in_separate_entries(
         results = []
         for reply, revision in together.apply_steps(
             together.applied_index + 1,
-            encode_batch(stamp_ms, [*map(split_envelope, commands)], level),
+            encode_batch(stamp_ms, [*map(split_envelope, commands)]),
         ):
             results.append((comparable(reply), revision))
             with suppress(ExpiredKeysError):

@@ -2842,14 +2842,6 @@ MUTANTS: Final = (
         "tests/kvstore/state/test_on_raft.py::test_node_downgraded_below_the_clusters_feature_level_does_not_campaign",
     ),
     Mutant(
-        "entries-of-many-commands-too-early",
-        "commands are put into one entry before all members understand that",
-        "kvstore/state/entry_payload.py",
-        "    if level == 1:\n",
-        "    if level == 0:\n",
-        "tests/kvstore/execution/test_pipelines.py::test_each_client_in_a_write_batch_gets_its_own_replies",
-    ),
-    Mutant(
         "hash-of-two-levels",
         "when the level rises, only the keys that change get the new kind of hash",
         "kvstore/data/engine/keyspace.py",

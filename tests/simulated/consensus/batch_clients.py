@@ -30,7 +30,6 @@ from kvstore.state.entry_payload import (
     encode_batch,
     encode_set_commands,
 )
-from kvstore.version import OLDEST_PEER
 from raft.core.errors import RaftError
 from raft.requests.pending import PendingRequest
 
@@ -288,7 +287,7 @@ class BatchClients:
 
 def _encode_writes(writes: Sequence[Write], now_ms: int, *, apart: bool = False) -> list[bytes]:
     entries = [[write] for write in writes] if apart else [writes]
-    return [encode_batch(now_ms, each, OLDEST_PEER.level) for each in entries]
+    return [encode_batch(now_ms, each) for each in entries]
 
 
 def _encode_sets(first: BatchTag, commands: Sequence[Argv], now_ms: int) -> list[bytes]:

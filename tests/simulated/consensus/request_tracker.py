@@ -119,9 +119,8 @@ class SimRequestTracker:
 
     def write(self, commands: Sequence[Argv], on_done: Callable[[PendingRequest], None]) -> None:
         """Propose each command as its own entry. After a RaftError, none will be executed."""
-        level = self._server.store.cluster_level.level
         self.propose(
-            lambda now_ms: [encode_batch(now_ms, [(NO_ENVELOPE, a)], level) for a in commands],
+            lambda now_ms: [encode_batch(now_ms, [(NO_ENVELOPE, a)]) for a in commands],
             on_done,
         )
 

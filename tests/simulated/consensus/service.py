@@ -184,9 +184,8 @@ class Service:
         self._cluster.after_step(server)
 
     def _propose(self, server: SimServer, requests: Sequence[Request]) -> None:
-        level = server.store.cluster_level.level
         writes = [split_envelope(self._with_id(request.argv)) for request in requests]
-        batches = pack_into_entries(server.cluster_clock.now_ms(), writes, level)
+        batches = pack_into_entries(server.cluster_clock.now_ms(), writes)
         payloads = [payload for payload, _ in batches]
         index, rest = server.core.propose(payloads), [*requests]
         for payload in payloads:

@@ -82,9 +82,7 @@ def contents(store):
 @pytest.mark.slow
 @pytest.mark.parametrize("line", [*STORES, *MORE_STORES])
 @pytest.mark.parametrize("has_small_blocks", [False, True])
-def test_commands_like_zunionstore_store_the_same_result_as_in_older_versions(
-    line, has_small_blocks
-):
+def test_commands_like_zunionstore_store_the_same_result_as_below_level_10(line, has_small_blocks):
     """The names contain bytes that blocks must escape, and are loaded about ten at a time."""
     rng = random.Random(line)
     names = [*{bytes(rng.choices(b"\0ab\xfd\xfe\xff", k=rng.randrange(6))): 0 for _ in range(200)}]
@@ -122,7 +120,7 @@ def test_commands_like_zunionstore_need_less_memory_than_four_times_their_result
         write(store, b"DEL", b"d")
         limit = store.keys.data_bytes + headroom_bytes
         writes = [(NO_ENVELOPE, line.encode().split())]
-        return apply_one(store, encode_batch(NOW, writes, PROGRAM.level, memory_limit=limit))
+        return apply_one(store, encode_batch(NOW, writes, memory_limit=limit))
 
     tracemalloc.start()
     try:

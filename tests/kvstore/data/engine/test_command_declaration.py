@@ -97,7 +97,7 @@ def test_command_handler_without_a_docstring_is_rejected() -> None:
 
 
 def test_one_docstring_can_provide_the_help_text_for_several_commands() -> None:
-    commands = CommandGroup("string", level=6)
+    commands = CommandGroup("string")
 
     @commands.write("A key", "1.0.0")
     @commands.write("B key", "1.0.0", level=7)
@@ -115,7 +115,7 @@ def test_one_docstring_can_provide_the_help_text_for_several_commands() -> None:
         return None
 
     assert [(row.name, row.level, row.summary) for row, _ in commands.declared] == [
-        ("A", 6, "Does this, and that."),
+        ("A", 1, "Does this, and that."),
         ("B", 7, "The same."),
         ("C", 1, "Almost the same."),
     ]

@@ -122,7 +122,6 @@ def test_commands_that_span_databases_work_on_databases_above_15(server: TCPServ
 def test_command_that_names_a_nonexistent_database_is_refused_before_replication(
     server: TCPServer, node: PromptNode, line: str
 ) -> None:
-    """A member of an older version would crash on such a log entry."""
     client: Any = redis.Redis(port=server.socket.getsockname()[1], db=19)
     client.set("k", "v")
     last = node.store.applied_index

@@ -281,18 +281,16 @@ def test_eviction_policy_decides_whether_a_key_reports_its_frequency_or_its_idle
 class ClusterNode(Node):
     """A node that sends its key accesses to other nodes, and receives theirs."""
 
-    def __init__(self, *, counts: bool, level: int = PROGRAM.level) -> None:
+    def __init__(self, *, counts: bool) -> None:
         super().__init__(counts=counts)
         self.reported: list[bytes] = []
         clock = SimpleNamespace(is_synchronized=True, now_ms=lambda: self.now_ms)
         self.node = SimpleNamespace(
             cluster_clock=clock,
-            peers=SimpleNamespace(
-                broadcast=lambda notice, level: self.reported.append(notice), message_gaps={"b": 0}
-            ),
+            peers=SimpleNamespace(broadcast=self.reported.append, message_gaps={"b": 0}),
         )
         store = KeyValueStore()
-        agree_on(store, level)
+        agree_on(store, PROGRAM.level)
         parts: Any = self.node, SimpleNamespace(key_access=self.uses, store=store)
         self.notices = KeyAccessGossip(*parts)
         self.look()
@@ -348,17 +346,6 @@ def test_node_that_missed_lru_updates_gets_a_full_copy_from_a_peer(counts: bool)
     assert there.uses.revision_times.points() == here.uses.revision_times.points()
     assert not [*other_policy.uses.all_fingerprints()], "its policy asks for something else"
     assert other_policy.uses.since_ms == here.now_ms
-
-
-def test_key_accesses_are_not_gossiped_until_all_members_are_upgraded() -> None:
-    """A node of version 0.5.0 (feature level 6) would exit on receiving such a message."""
-    node = ClusterNode(counts=False, level=6)
-    node.uses.record(0, [b"a"])
-    node.look()
-    node.now_ms += DAY_MS
-
-    assert node.reported == []
-    assert node.idle_s(b"b") == 0
 
 
 @pytest.mark.slow

@@ -72,9 +72,7 @@ def store() -> KeyValueStore:
 
 def within(store: KeyValueStore, headroom_bytes: int, argv: Argv) -> Reply:
     limit = store.keys.data_bytes + headroom_bytes
-    return apply_one(
-        store, encode_batch(NOW, [(NO_ENVELOPE, argv)], PROGRAM.level, memory_limit=limit)
-    )
+    return apply_one(store, encode_batch(NOW, [(NO_ENVELOPE, argv)], memory_limit=limit))
 
 
 def peak_bytes(action: Callable[[], object]) -> int:
@@ -249,10 +247,10 @@ def test_raft_log_entry_carries_the_memory_limit_for_its_writes(
     database: int, acl_revision: int | None
 ) -> None:
     writes = [(IN_DATABASE[database], [b"COPY", b"a", b"b"])]
-    payload = encode_batch(NOW, writes, PROGRAM.level, acl_revision, 12345)
+    payload = encode_batch(NOW, writes, acl_revision=acl_revision, memory_limit=12345)
 
     assert (payload_memory_limit(payload), decode_payload(payload)) == (12345, (NOW, writes))
-    assert payload_memory_limit(encode_batch(NOW, writes, PROGRAM.level)) == 0
+    assert payload_memory_limit(encode_batch(NOW, writes)) == 0
 
 
 # ---- On a node ---------------------------------------------------------------------------------

@@ -175,7 +175,7 @@ def test_save_after_swapdb_handles_only_a_few_keys_at_a_time() -> None:
 
 
 def test_upgraded_node_counts_the_same_memory_usage_as_a_freshly_started_node() -> None:
-    """Until the upgrade, memory is counted as in 0.7.0, so that all refuse the same writes."""
+    """A log below level 9 keeps its count of memory, so its replay refuses the same writes."""
     store = KeyValueStore()
     agree_on(store, COMPACT_KEYS_LEVEL - 1)
     write_lines(store, "SET a 1", "SET b 2 EX 9", "HSET h f v", "HEXPIRE h 9 FIELDS 1 f")
@@ -212,7 +212,7 @@ def test_deleted_large_collection_is_freed_lazily(
 def test_flushall_leaves_the_same_state_as_deleting_large_values_one_by_one(
     tmp_path: Path,
 ) -> None:
-    """A member of version 0.7.0 deletes the values one by one, and must reach the same state."""
+    """A log of level 8 was applied by deleting the values one by one, and keeps its hashes."""
     one_by_one, store = KeyValueStore(), KeyValueStore()
     for each in (one_by_one, store):
         agree_on(each, COMPACT_KEYS_LEVEL)

@@ -103,7 +103,7 @@ def test_replica_is_sent_a_del_for_a_watched_key_that_has_expired() -> None:
     heard = RecordedEffects(store)
     transaction = encode_exec([(NO_ENVELOPE, [b"FLUSHDB"])], Watched({(0, b"k"): 0}, None))
 
-    apply_one(store, encode_batch(NOW + 10, [(NO_ENVELOPE, transaction)], PROGRAM.level))
+    apply_one(store, encode_batch(NOW + 10, [(NO_ENVELOPE, transaction)]))
 
     assert _spelled(heard.take()) == "DEL k\nFLUSHDB"
 

@@ -46,7 +46,7 @@ class Written:
         self.machine.add_observer(StreamWriter(self.machine, lambda: None))
 
     def apply(self, *writes: Write) -> None:
-        self.apply_entry(encode_batch(1, writes, PROGRAM.level))
+        self.apply_entry(encode_batch(1, writes))
 
     def apply_entry(self, data: bytes) -> None:
         self.machine.apply([Entry(self.index + 1, 1, EntryKind.COMMAND, data)])
