@@ -46,7 +46,7 @@ _PURPOSES: Final = {
 # The groups of commands in the order of the page, with what readers may look for.
 _GROUPS: Final = {
     "generic": "any key: delete, expire, scan, rename",
-    "string": "text, JSON, counters, [rate limits](#common-tasks)",
+    "string": "text, JSON, counters, [rate limits](#rate-limits)",
     "hash": "objects with fields",
     "list": "lists and [queues](QUEUES.md)",
     "set": "sets, tags",

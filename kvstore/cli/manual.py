@@ -35,21 +35,13 @@ _SECONDARY: Final = re.compile(
 # The heading of a section that is meant for users, although it is on a developer page. Searches
 # don't rank it lower, as they do the rest of that page.
 _FOR_USERS: Final = "Test your application"
-# An HTML anchor, which keeps links to a heading's former name working.
-_ANCHOR: Final = re.compile(r'<a id="[\w-]+"></a>\n*')
 # An HTML comment, which marks a generated or tested block. It is not shown to the reader.
 _COMMENT: Final = re.compile(r"^<!-- .* -->$\n?", re.MULTILINE)
-# Matches the stub of a page that has moved. The stub is kept because messages in released versions
-# still name the old page.
-_MOVED: Final = re.compile(r"This page has moved to \[.+\]\((\S+)\)\.\s*")
 _SECONDARY_WEIGHT: Final = 0.3
 _HEADING_WEIGHT: Final = 1.4
 _HEADING_WORD_PENALTY: Final = 0.045
 _PHRASE_WEIGHT: Final = 0.3
 _SYNONYM_WEIGHT: Final = 0.9
-# Maps the number of each merged or superseded ADR to that of its successor, because pages of
-# released versions still link to the old numbers.
-_ADR_SUCCESSORS: Final = {5: 18, 7: 18, 8: 3, 10: 28, 11: 18, 14: 19, 16: 9}
 SHOWN_SECTIONS_MAX: Final = 3
 OTHER_SECTIONS_MAX: Final = 6
 
@@ -71,17 +63,7 @@ class Section:
 @cache
 def pages() -> dict[str, Path]:
     """Return the manual's files by page name, such as ``quickstart`` or ``deploy/alerts.yml``."""
-    return {name: path for name, path in _list_files().items() if not _read_redirect(path)}
-
-
-def _list_files() -> dict[str, Path]:
     return {_page_name(path): _ROOT / path for path in manual_files(_ROOT)}
-
-
-def _read_redirect(path: Path) -> str:
-    """Return the link to the new location if this file is the stub of a moved page, or else ""."""
-    moved = _MOVED.fullmatch(path.read_text(encoding="utf-8", errors="replace"))
-    return moved[1] if moved else ""
 
 
 def _page_name(path: str) -> str:
@@ -127,21 +109,17 @@ def _parse_page_and_query(arguments: Sequence[str]) -> tuple[str | None, str]:
     first, _, anchor = arguments[0].partition("#")
     page = _find_page(first)
     query = " ".join((anchor, *arguments[1:])).strip()
-    if page and page not in pages():
-        new_path, _, new_anchor = _read_redirect(_list_files()[page]).partition("#")
-        page, query = _find_page(new_path), query or new_anchor
     if page is None:
         return None, " ".join(arguments).strip()
     return page, _find_heading(query, page) or query
 
 
 def _find_heading(query: str, page: str) -> str:
-    """Return the page's heading whose current or former name equals the query, or else ""."""
+    """Return the page's heading that equals the query, or else ""."""
     text = pages()[page].read_text(encoding="utf-8")
-    for anchors, heading in re.findall(rf"^((?:{_ANCHOR.pattern})*)##+ (.+)", text, re.MULTILINE):
-        names = heading, *re.findall(r'"(.+?)"', anchors)
-        # Compare without spaces and punctuation, because an anchor has "cant" for "can't".
-        if "".join(tokens(query)) in ("".join(tokens(name)) for name in names):
+    for heading in re.findall(r"^##+ (.+)", text, re.MULTILINE):
+        # Compare without spaces and punctuation, because a link's anchor has "cant" for "can't".
+        if "".join(tokens(query)) == "".join(tokens(heading)):
             return str(heading)
     return ""
 
@@ -171,11 +149,10 @@ def _find_page(typed: str) -> str | None:
     """
     name = _page_name(typed)
     if adr := re.match(r"adr/([0-9]{1,4})\b", name):
-        number = int(adr[1])
-        prefix = f"adr/{_ADR_SUCCESSORS.get(number, number):04}-"
+        prefix = f"adr/{int(adr[1]):04}-"
         return next((page for page in pages() if page.startswith(prefix)), None)
     spellings = (name, f"{name}s", name.replace("-", "_"))
-    return next((page for page in _list_files() if page in spellings), None)
+    return next((page for page in pages() if page in spellings), None)
 
 
 def _contents() -> str:
@@ -200,7 +177,7 @@ def _command_for(section: Section) -> str:
 
 
 def _strip_markup(text: str) -> str:
-    return _COMMENT.sub("", _ANCHOR.sub("", text))
+    return _COMMENT.sub("", text)
 
 
 def _page_through(text: str) -> None:

@@ -466,7 +466,7 @@ TABLE: Final = (
         {"databases": _setting},
     ),
     Row(
-        "[`--unix-socket`](SECURITY.md#a-socket-file). With `kv-cluster`, `kv.sock` becomes "
+        "[`--unix-socket`](SECURITY.md#connect-over-a-unix-socket). With `kv-cluster`, `kv.sock` becomes "
         "`kv-node2.sock` for node2",
         {
             "unixsocket": _setting,

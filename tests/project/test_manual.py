@@ -11,8 +11,6 @@ import pytest
 from kvstore.cli.manual import pages, search, sections, show_manual
 from kvstore.health.codes import Code
 from kvstore.text import manual_links
-from tests.compatibility.releases.examples import git
-from tests.raft.support.released import RELEASED
 from tests.support.program import ROOT, sources
 
 # Matches docs/TROUBLESHOOTING.md, or docs/TROUBLESHOOTING.md ("A node is dead").
@@ -83,43 +81,6 @@ def test_manual_explains_the_fix_for_every_problem_code(capsys):
 
         assert code.cure in " ".join(capsys.readouterr().out.split())
         assert f"`{code}`" in texts[code.section]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("version", ["0.11.0", "0.12.0", "0.13.0", "0.14.0"])
-def test_manual_links_printed_by_earlier_releases_still_resolve(capsys, version):
-    """To rename a linked heading, put ``<a id="its-old-anchor"></a>`` before it."""
-    source = git("show", f"{RELEASED[version].commit}:kvstore/text/manual_links.py")
-    links = re.findall(r'_link\("(\w+)", "(.+)"\)', source)
-    links += [("TROUBLESHOOTING", each) for each in re.findall(r'_SECTION: Final = "(.+)"', source)]
-    links += [("CLUSTERING", "Load balancers and proxies"), ("MACHINES", "The size of a disk")]
-
-    assert len(links) > 30
-    for page, heading in links:
-        show_manual([page.lower(), heading])
-
-        origin, _, shown, *_ = capsys.readouterr().out.splitlines()
-        anchor = re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
-        renamed = rf'<a id="{anchor}"></a>(\s|<a .*)*{re.escape(shown)}\n'
-        assert origin == f"From the page {page.lower()}:"
-        assert shown.lstrip("# ") == heading or re.search(
-            renamed, pages()[page.lower()].read_text()
-        )
-
-
-@pytest.mark.parametrize(
-    ("name", "heading"),
-    [
-        ("security", "# Security"),
-        ("messages", "## Messages, and what to do"),
-        ("memory", "## How much memory does a node need?"),
-        ("capacity", "## Will it carry my load?"),
-    ],
-)
-def test_manual_page_names_of_earlier_releases_still_resolve(capsys, name: str, heading: str):
-    show_manual([name])
-
-    assert heading in capsys.readouterr().out.splitlines()[:3]
 
 
 def test_index_links_to_every_page_of_the_manual():
@@ -263,12 +224,11 @@ def test_changelog_search_shows_only_the_newest_section_with_a_given_heading(cap
     assert "manual changelog upgrading\n" not in shown
 
 
-@pytest.mark.parametrize("markup", ["<a id=", "<!--"])
-def test_manual_viewer_hides_html_anchors_and_comments(capsys, markup: str):
+def test_manual_viewer_hides_html_comments(capsys):
     show_manual(["troubleshooting"])
 
-    assert markup in pages()["troubleshooting"].read_text()
-    assert markup not in capsys.readouterr().out
+    assert "<!--" in pages()["troubleshooting"].read_text()
+    assert "<!--" not in capsys.readouterr().out
 
 
 def test_searching_the_manual_for_sessions_finds_both_client_and_web_sessions(capsys):

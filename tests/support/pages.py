@@ -6,8 +6,7 @@ import re
 
 
 def anchors(page: str) -> set[str]:
-    """Return the anchors of a page: those of its headings, and its ``<a id>`` tags."""
+    """Return the anchors of a page's headings."""
     text = re.sub(r"^```.*?^```$", "", page, flags=re.MULTILINE | re.DOTALL)
     headings = re.findall(r"^#+ (.+)$", text, re.MULTILINE)
-    found = {re.sub(r"[^\w\- ]", "", h).strip().lower().replace(" ", "-") for h in headings}
-    return found | {*re.findall(r'<a id="([^"]+)"></a>', text)}
+    return {re.sub(r"[^\w\- ]", "", h).strip().lower().replace(" ", "-") for h in headings}

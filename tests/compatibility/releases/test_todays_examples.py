@@ -124,7 +124,6 @@ BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
             key_is_deleted("10.0.0.1"),
         ],
     },
-    "docs/CAPACITY.md": {r"INFO commandstats": [redis_at("10.0.0.9", 6379)]},
     "docs/CLUSTERING.md": {
         r"--bootstrap-expect 3": [start_afresh, SECRETS],
         r"export KV_ENDPOINTS=10": [

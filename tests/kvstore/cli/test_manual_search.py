@@ -15,11 +15,9 @@ PAGES = {
     "CHANGELOG.md": "# Changes\n\n## Reboot\n\nReboot, reboot.\n",
     "docs/FROM_REDIS.md": (
         "# From Redis\n\n## Reboot a machine\n\n```\n# a comment\n```\n\n### Afterwards\n\nWait.\n\n"
-        '<a id="dont-lack-room"></a>\n\n## Disk size\n\nEnough.\n'
+        "## Disk size\n\nEnough.\n"
     ),
     "docs/LOCKS.md": "# Locks\n\n## Lock size\n\nSmall, with TLS and logging.\n",
-    "docs/OLD.md": "This page has moved to [FROM_REDIS](FROM_REDIS.md#disk-size).\n",
-    "docs/TRAPS.md": "This page has moved to [the tests](../tests/raft/README.md).\n",
     "tests/raft/README.md": "# Mistakes\n",
     "docs/adr/0001-names.md": "# Names\n",
     "docs/adr/0018-one-loop.md": "# One loop\n\n## Far zones\n\nZones, zones and a spare.\n",
@@ -48,26 +46,23 @@ def test_documentation_viewer_lists_all_pages_if_given_no_arguments(show) -> Non
     listed = show("")
 
     assert "from_redis" in listed and "From Redis" in listed and "deploy/alerts.yml" in listed
-    assert "password" not in listed and "  old " not in listed
+    assert "password" not in listed
 
 
 @pytest.mark.parametrize(
     ("typed", "page"),
     [
         *((name, "docs/FROM_REDIS.md") for name in ("from-redis", "docs/FROM_REDIS.md")),
-        ("traps", "tests/raft/README.md"),
+        ("tests/raft/README.md", "tests/raft/README.md"),
         ("lock", "docs/LOCKS.md"),
         ("adr/0001", "docs/adr/0001-names.md"),
         ("adr/0001-former", "docs/adr/0001-names.md"),
         ("adr/1", "docs/adr/0001-names.md"),
-        ("docs/adr/0005-inline-work.md", "docs/adr/0018-one-loop.md"),
         ("../deploy/alerts.yml", "deploy/alerts.yml"),
     ],
 )
-def test_documentation_viewer_prints_a_page_without_its_html_anchors(
-    show, typed: str, page: str
-) -> None:
-    assert show(typed) == PAGES[page].replace('<a id="dont-lack-room"></a>\n\n', "")
+def test_documentation_viewer_prints_the_named_page(show, typed: str, page: str) -> None:
+    assert show(typed) == PAGES[page]
 
 
 @pytest.mark.parametrize(
@@ -82,9 +77,6 @@ def test_documentation_viewer_prints_a_page_without_its_html_anchors(
         ("far zones", "# KV Store"),  # an ADR ranks last, even if its heading matches
         ("spare", "## Far zones"),
         ("a volume of what size?", "## Disk size"),
-        ("old", "## Disk size"),
-        ("old reboot", "## Reboot a machine"),
-        ("from_redis Don't lack room", "## Disk size"),
         ("changelog reboot", "## Reboot"),
         ("FROM_REDIS.md#disk-size", "## Disk size"),
     ],
@@ -108,7 +100,7 @@ def test_searching_the_manual_suggests_commands_that_show_further_matches(show) 
     assert {show(command).splitlines()[2] for command in commands} == {"# KV Store", "## Reboot"}
 
 
-@pytest.mark.parametrize("typed", ["zebra", "?", "moved"])
+@pytest.mark.parametrize("typed", ["zebra", "?"])
 def test_searching_the_manual_exits_with_status_1_if_nothing_matches(
     show, capsys, typed: str
 ) -> None:

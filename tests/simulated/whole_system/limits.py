@@ -76,7 +76,7 @@ class Limit(Enum):
     OLD_PASSWORD = ("a client whose password was removed can't log in again",
         "docs/PROXY.md#what-the-proxy-cant-hide")
     OWN_MACHINE = ("a client is not served while its own machine or network fails",
-        "docs/COMMANDS.md#when-a-client-is-gone")
+        "docs/COMMANDS.md#dead-connections-and-tcp-keepalive")
     FULL = ("writes are refused while the disk or the memory is full",
         "docs/TROUBLESHOOTING.md#disk-or-memory-is-full")
     SATURATED = ("the clients of a saturated node wait for seconds",
@@ -88,7 +88,7 @@ class Limit(Enum):
     PAUSE = ("requests hang during CLIENT PAUSE",
         "docs/TROUBLESHOOTING.md#requests-hang-or-time-out")
     LONG_WRITE = ("all requests wait for a long write",
-        "docs/COMMANDS.md#long-writes")
+        "docs/COMMANDS.md#do-large-writes-block-other-clients")
     SLOW_SCRIPT = ("a slow script delays other scripts, and perhaps all writes",
         "docs/COMMANDS.md#lua-scripts-and-functions")
     SCRIPT_WORKER = ("a script fails if its worker crashes or is killed",
