@@ -25,7 +25,6 @@ from typing import Final
 
 import psutil
 
-from kvstore.cli.action_flag import has_action_flag, parse_action_flag
 from kvstore.cli.actions import name_cluster, run
 from kvstore.cli.parsing import EXIT_USAGE, parse_subcommand
 from kvstore.client.terminal_output import escape_unencodable_output, print_error
@@ -34,11 +33,7 @@ from kvstore.manager.manager import SERVER_SCRIPT, ClusterManager
 from kvstore.settings.config import ConfigError
 from kvstore.system.host_checks import foreign_files_hint, open_standard_streams
 from kvstore.system.process_arguments import hide_secrets
-from kvstore.text.manual_links import (
-    action_flag_spelling,
-    cluster_command,
-    error_prefix,
-)
+from kvstore.text.manual_links import ERROR_PREFIX, cluster_command
 from kvstore.text.progress_reports import ClusterBusyError, ManagerError
 
 __all__ = ["ClusterBusyError", "ClusterManager", "ManagerError", "main", "verify"]
@@ -55,23 +50,20 @@ def main(argv: Sequence[str] | None = None, server_script: Path = SERVER_SCRIPT)
     args = sys.argv[1:] if argv is None else argv
     hide_secrets(args)
     options, server_args = _parse_args(args)
-    with action_flag_spelling(has_action_flag(args)):
-        try:
-            return run(options, server_args, server_script)
-        except ConfigError as error:
-            print_error(f"{error_prefix()}: {error}\nTry --help.")
-            return EXIT_USAGE
-        except (ManagerError, psutil.Error, OSError) as error:
-            print_error(f"{error_prefix()}: {_describe_error(error, options.data_dir)}")
-            return 1
-        except KeyboardInterrupt:
-            hint = (
-                f"{cluster_command('status', cluster=name_cluster(options))} shows which nodes run"
-            )
-            if options.action == "import":
-                hint = "to continue, run the same command again"
-            print_error(f"{error_prefix()}: interrupted; {hint}")
-            return EXIT_INTERRUPTED
+    try:
+        return run(options, server_args, server_script)
+    except ConfigError as error:
+        print_error(f"{ERROR_PREFIX}: {error}\nTry --help.")
+        return EXIT_USAGE
+    except (ManagerError, psutil.Error, OSError) as error:
+        print_error(f"{ERROR_PREFIX}: {_describe_error(error, options.data_dir)}")
+        return 1
+    except KeyboardInterrupt:
+        hint = f"{cluster_command('status', cluster=name_cluster(options))} shows which nodes run"
+        if options.action == "import":
+            hint = "to continue, run the same command again"
+        print_error(f"{ERROR_PREFIX}: interrupted; {hint}")
+        return EXIT_INTERRUPTED
 
 
 def _parse_args(argv: Sequence[str]) -> tuple[argparse.Namespace, list[str] | None]:
@@ -83,8 +75,7 @@ def _parse_args(argv: Sequence[str]) -> tuple[argparse.Namespace, list[str] | No
     if "--" in args:
         split = args.index("--")
         args, server_args = args[:split], args[split + 1 :]
-    parse = parse_action_flag if has_action_flag(args) else parse_subcommand
-    return parse(args, server_args), server_args
+    return parse_subcommand(args, server_args), server_args
 
 
 def _describe_error(error: Exception, data_dir: Path) -> str:

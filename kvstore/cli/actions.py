@@ -174,12 +174,12 @@ def _run_local_action(manager: ClusterManager, options: argparse.Namespace) -> i
         _restore(manager, options)
     else:
         # If there is no cluster, `kv-cluster status` fails with a message that says so. Scripts use
-        # `--action status` or `--json` and expect a list of nodes, so those forms show a default
-        # cluster with all nodes down.
+        # `--json` and expect a list of nodes, so that form shows a default cluster with all nodes
+        # down.
         is_report = options.action == "status" and not (
             options.json or options.wait or options.watch
         )
-        if is_report and options.is_subcommand and _has_no_cluster(manager):
+        if is_report and _has_no_cluster(manager):
             manager.check_founded()
         return _run_remote_action(manager, options)
     return 0

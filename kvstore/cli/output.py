@@ -21,7 +21,7 @@ from kvstore.client.terminal_output import escaped, print_error, print_text, saf
 from kvstore.health.cluster_checks import ClusterStatus, cluster_headline
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.manager.status_table import render_status, render_stopped
-from kvstore.text.manual_links import NamedCluster, cluster_command, complete_commands, error_prefix
+from kvstore.text.manual_links import ERROR_PREFIX, NamedCluster, cluster_command, complete_commands
 from kvstore.text.progress_reports import Report, silent
 
 WATCH_INTERVAL_S: Final = 0.5
@@ -112,7 +112,7 @@ def print_line(text: str) -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         if not isinstance(error, BrokenPipeError):
             print_notice(
-                f"{error_prefix()}: no more output ({error.strerror}), but the work continues"
+                f"{ERROR_PREFIX}: no more output ({error.strerror}), but the work continues"
             )
 
 

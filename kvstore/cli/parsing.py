@@ -79,22 +79,34 @@ def parse_subcommand(args: Sequence[str], server_args: Sequence[str] | None) -> 
 
     Exits after printing the help, or with status 2 if an argument is invalid.
     """
-    name, rest = _split_subcommand(args)
+    plain_args = _translate_action_flag(args)
+    name, rest = _split_subcommand(plain_args)
     row, parser = SUBCOMMANDS[name], build_parser(name)
     options, unknown = parser.parse_known_intermixed_args(rest)
     if unknown:
         parser.error(_explain_unknown_flag(name, unknown[0].partition("=")[0]))
-    if server_args is not None and not row.starts_nodes:
+    # With --action, a script may pass the same arguments to start, status and stop.
+    has_action_flag = plain_args != list(args)
+    if server_args is not None and not (row.starts_nodes or has_action_flag):
         parser.error(f"{name} starts no nodes, so it takes no flags for them after --")
     _take_operand(parser, name, options)
     if name == "restore":
-        check_restore(parser, options, "restore needs FILE, or --at TIME")
-    check_single_node(parser, options)
-    check_endpoints(parser, options, server_args)
+        _check_restore(parser, options)
+    _check_single_node(parser, options)
+    _check_endpoints(parser, options, server_args)
     _apply_endpoints_variable(parser, row, options, server_args)
     options.data_dir = options.data_dir or DATA_DIR_DEFAULT
-    options.is_subcommand = True
     return options
+
+
+def _translate_action_flag(args: Sequence[str]) -> list[str]:
+    """Return the arguments with ``--action NAME`` or ``--action=NAME`` as the subcommand NAME."""
+    for at, arg in enumerate(args):
+        flag, _, name = arg.partition("=")
+        if flag == "--action":
+            after = [name, *args[at + 1 :]] if name else args[at + 1 :]
+            return [*after[:1], *args[:at], *after[1:]]
+    return list(args)
 
 
 def _split_subcommand(args: Sequence[str]) -> tuple[str, list[str]]:
@@ -151,10 +163,12 @@ def build_parser(name: str) -> argparse.ArgumentParser:
     )
     parser.add_argument("-h", "--help", action="help", help=argparse.SUPPRESS)
     parser.add_argument("operands", nargs="*", help=argparse.SUPPRESS)
-    parser.set_defaults(action=name, **{dest(flag): its.default for flag, its in FLAGS.items()})
-    unlisted = (*COMMON_FLAGS * ("--data-dir" in row.flags), row.operand_flag)
-    hidden = {flag: argparse.SUPPRESS for flag in unlisted if flag and flag not in row.flags}
-    add_flags(parser, {**row.flags, **hidden})
+    parser.set_defaults(
+        action=name, node_id=None, **{_dest(flag): its.default for flag, its in FLAGS.items()}
+    )
+    unlisted = COMMON_FLAGS if "--data-dir" in row.flags else ()
+    hidden = {flag: argparse.SUPPRESS for flag in unlisted if flag not in row.flags}
+    _add_flags(parser, {**row.flags, **hidden})
     return parser
 
 
@@ -162,12 +176,12 @@ def _fill(text: str) -> str:
     return fill(text, HELP_WIDTH, break_on_hyphens=False)
 
 
-def dest(flag: str) -> str:
+def _dest(flag: str) -> str:
     """Return the attribute under which argparse stores a flag: "data_dir" for "--data-dir"."""
     return flag.removeprefix("--").replace("-", "_")
 
 
-def add_flags(parser: argparse.ArgumentParser, helps: Mapping[str, str]) -> None:
+def _add_flags(parser: argparse.ArgumentParser, helps: Mapping[str, str]) -> None:
     """Add flags from ``FLAGS`` to the parser. ``helps`` maps each flag to its help text."""
     adders = dict.fromkeys(helps, parser.add_argument)
     for names in MUTUALLY_EXCLUSIVE:
@@ -200,50 +214,43 @@ def _explain_unknown_flag(name: str, flag: str) -> str:
 
 
 def _take_operand(parser: argparse.ArgumentParser, name: str, options: argparse.Namespace) -> None:
-    """Check the positional arguments, and store the operand under its equivalent flag.
-
-    For example, ``stop node2`` sets the same option as ``stop --node-id node2``.
-    """
+    """Check the positional arguments, and store the operand in ``options``."""
     row, operands = SUBCOMMANDS[name], options.operands
     options.target_label = "--to" if "--to" in row.flags else "the argument"
     if name == "manual":
         return
-    flagged = getattr(options, dest(row.operand_flag), None)
+    flagged = getattr(options, row.operand_dest, None)  # restore also takes its file as --from
     if surplus := operands[1 if row.operand and not flagged else 0 :]:
         parser.error(f"unexpected argument {surplus[0]!r}")
-    if "" in operands or (row.needs_operand and not (operands or flagged)):
+    # An empty operand may come from an unset shell variable. Don't treat it like an omitted name,
+    # which means all nodes.
+    if "" in operands or (row.needs_operand and not operands):
         parser.error(f"{name} needs {row.operand}, as in: {CLUSTER} {row.examples[0]}")
     if name == "completion" and operands[0] not in SHELLS:
         parser.error(f"there is no completion for {operands[0]!r}, only for {', '.join(SHELLS)}")
     if name == "restore" and operands and options.at:
         parser.error("give either FILE or --at TIME. With --at, --from DIR names the backups")
-    if operands and row.operand_flag:
-        setattr(options, dest(row.operand_flag), operands[0])
+    if operands and row.operand_dest:
+        setattr(options, row.operand_dest, operands[0])
 
 
-def check_single_node(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
+def _check_single_node(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
     """Exit if the flags of start, stop or restart don't fit with naming a single node.
 
     ``--force`` requires a node's name, and ``--witness`` can't be combined with one.
     """
     if options.action not in ("start", "stop", "restart"):
         return
-    if options.node_id == "":
-        # An empty name may come from an unset shell variable. Don't treat it like an omitted name,
-        # which means all nodes.
-        parser.error("--node-id is empty")
     if options.force and not options.node_id:
         parser.error(f"--force goes with the name of a node: {options.action} needs none for all")
     if options.witness and options.node_id:
         parser.error("--witness is for a new cluster, and a name for a node that exists. See add")
 
 
-def check_restore(
-    parser: argparse.ArgumentParser, options: argparse.Namespace, without_source: str
-) -> None:
+def _check_restore(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
     """Exit if the options of a restore do not go together."""
     if not (options.at or getattr(options, "from")):
-        parser.error(without_source)
+        parser.error("restore needs FILE, or --at TIME")
     if (options.keys or options.to) and not options.at:
         parser.error("--keys and --to go with --at TIME")
     if options.keys and options.to:
@@ -261,7 +268,7 @@ def creates_cluster_by_restore(options: argparse.Namespace) -> bool:
     return options.action == "restore" and not (options.keys or options.to)
 
 
-def check_endpoints(
+def _check_endpoints(
     parser: argparse.ArgumentParser, options: argparse.Namespace, server_args: Sequence[str] | None
 ) -> None:
     """Exit if ``--endpoints`` is combined with options that apply only to local nodes."""

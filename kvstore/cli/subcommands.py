@@ -1,6 +1,6 @@
 """The table of ``kv-cluster``'s subcommands and flags.
 
-It is the single source of the parsers (``parsing.py``, ``action_flag.py``), of each ``--help`` and
+It is the single source of the parser (``parsing.py``), of each ``--help`` and
 of the shell completion (``completion.py``).
 """
 
@@ -82,7 +82,6 @@ FLAGS: Final[Mapping[str, Flag]] = {
     "--data-dir": Flag("DIR", Path),
     "--endpoints": Flag("HOST[:PORT],...", adopt_endpoints),
     "--cluster-secret-file": Flag("FILE", Path),
-    "--node-id": Flag("NAME"),
     "--to": Flag("FILE"),
     "--from": Flag("DIR"),
     "--from-node": Flag("NAME|HOST:PORT"),
@@ -107,8 +106,7 @@ class Subcommand:
     examples: tuple[str, ...]  # command lines, without the leading "kv-cluster"
     flags: Mapping[str, str] = field(default_factory=dict)  # each flag with its help text
     operand: str = ""  # the positional argument as the usage shows it, in brackets if optional
-    # In the syntax ``--action NAME``, the positional argument is given with this flag instead.
-    operand_flag: str = ""
+    operand_dest: str = ""  # the attribute of the parsed options that gets the operand
     starts_nodes: bool = False  # If true, flags for the servers may follow "--".
 
     @property
@@ -147,7 +145,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
         ),
         {**_LAYOUT, "--witness": "Make the last new node a witness.", **_LOCAL},
         "[NAME]",
-        "--node-id",
+        "node_id",
         starts_nodes=True,
     ),
     "status": Subcommand(
@@ -175,7 +173,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
         ("stop", "stop node2"),
         {"--force": "With NAME: even if the cluster loses its majority.", **_LOCAL},
         "[NAME]",
-        "--node-id",
+        "node_id",
     ),
     "restart": Subcommand(
         "Restart one node at a time while the others serve",
@@ -184,7 +182,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
         ("restart", "restart node2", "restart -- --http-port 8379"),
         {"--force": "With NAME: even if the cluster has no majority meanwhile.", **_LOCAL},
         "[NAME]",
-        "--node-id",
+        "node_id",
         starts_nodes=True,
     ),
     "monitor": Subcommand(
@@ -235,7 +233,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
             **_LOCAL,
         },
         "NAME",
-        "--node-id",
+        "node_id",
         starts_nodes=True,
     ),
     "remove": Subcommand(
@@ -247,7 +245,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
             **_LOCAL_OR_REMOTE,
         },
         "NAME",
-        "--node-id",
+        "node_id",
     ),
     "replace": Subcommand(
         "Replace a node whose disk or machine is lost",
@@ -255,7 +253,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
         ("replace node2",),
         _LOCAL,
         "NAME",
-        "--node-id",
+        "node_id",
         starts_nodes=True,
     ),
     "failover": Subcommand(
@@ -264,7 +262,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
         ("failover", "failover node2"),
         _LOCAL_OR_REMOTE,
         "[NAME]",
-        "--to",
+        "to",
     ),
     "backup": Subcommand(
         "Save all data while the cluster serves",
@@ -275,7 +273,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
             **_LOCAL_OR_REMOTE,
         },
         "FILE",
-        "--to",
+        "to",
     ),
     "verify": Subcommand(
         "Check a backup, and show what it holds",
@@ -305,7 +303,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
             **_LOCAL_OR_REMOTE,
         },
         "[FILE]",
-        "--from",
+        "from",
         starts_nodes=True,
     ),
     "export": Subcommand(
@@ -315,7 +313,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
         ("export all.jsonl",),
         _LOCAL_OR_REMOTE,
         "FILE",
-        "--to",
+        "to",
     ),
     "import": Subcommand(
         "Copy keys or users from a file, or keys from Redis",
@@ -332,7 +330,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
             **_LOCAL_OR_REMOTE,
         },
         "FILE|URL",
-        "--from",
+        "from",
     ),
     "move": Subcommand(
         "Move all keys to a Redis or Valkey Cluster",
@@ -347,7 +345,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
             **_LOCAL_OR_REMOTE,
         },
         "URL",
-        "--to",
+        "to",
     ),
     "certs": Subcommand(
         "Create or renew a CA and TLS certificates",
@@ -358,7 +356,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
             "or this machine)"
         },
         "DIR",
-        "--to",
+        "to",
     ),
     "manual": Subcommand(
         "Read or search the manual",

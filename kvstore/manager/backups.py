@@ -98,7 +98,7 @@ def _explaining_errors(path: Path) -> Iterator[None]:
             if file.read(1) == b"{":
                 raise ManagerError(
                     f"{path} is not a backup, but an export (lines of JSON). To load it into a running "
-                    f"cluster: {cluster_command('import', str(path), '--from')}"
+                    f"cluster: {cluster_command('import', str(path))}"
                 ) from None
         raise ManagerError(str(error)) from error
     except OSError as error:

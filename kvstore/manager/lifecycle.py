@@ -368,7 +368,7 @@ class NodeLifecycle:
             self._prepare_stop(node, "stopped", report, progress)
         self.processes.terminate([node], report)
         report(f"{node.node_id} is stopped; {self._describe_service()}.")
-        report(f"To start it again: {self.local.command('start', node.node_id, '--node-id')}")
+        report(f"To start it again: {self.local.command('start', node.node_id)}")
 
     def start_one(self, node: LocalNode, report: Report, progress: Report) -> None:
         self.local.check_flags(may_change=False)

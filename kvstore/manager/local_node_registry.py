@@ -365,7 +365,7 @@ class LocalNodes:
         witness: bool = False,
     ) -> None:
         if count is not None and not 1 <= count <= VOTERS_MAX:
-            add = cluster_command("add", "NAME", "--node-id", cluster=name_cluster_in(data_dir))
+            add = cluster_command("add", "NAME", cluster=name_cluster_in(data_dir))
             raise ConfigError(
                 f"--nodes: a cluster has 1 to {VOTERS_MAX} voters, not {count}. For more copies of the "
                 f"data, add learners ({add} --learner)"
@@ -433,10 +433,10 @@ class LocalNodes:
         self._node_ids = tuple(records)
         self.nodes = tuple(self._node_of(node_id, record) for node_id, record in records.items())
 
-    def command(self, name: str, operand: str = "", operand_flag: str = "") -> str:
+    def command(self, name: str, operand: str = "") -> str:
         """Return a kv-cluster command that acts on these nodes, to suggest in a message."""
         cluster = name_cluster_in(self.data_dir, self._count, self._base_port)
-        return cluster_command(name, operand, operand_flag, cluster=cluster)
+        return cluster_command(name, operand, cluster=cluster)
 
     def start_command(self) -> str:
         """Return the command that starts these nodes with the flags that the user has given."""
@@ -674,7 +674,7 @@ class LocalNodes:
         ):
             raise ManagerError(
                 "--acl-file only gives a new cluster its users. For this one: "
-                f"{self.command('import', str(settings.acl_file), '--from')}"
+                f"{self.command('import', str(settings.acl_file))}"
             )
 
     def check_first_users(self) -> None:
@@ -700,7 +700,7 @@ class LocalNodes:
         if lacks_witness and len(self.nodes) >= count:
             raise ManagerError(
                 f"the cluster in {self.data_dir} has no witness, and a node can't change its role. To add "
-                f"one: {self.command('add', 'NAME', '--node-id')} --witness. {self.command('remove', 'NAME', '--node-id')} takes another node out"
+                f"one: {self.command('add', 'NAME')} --witness. {self.command('remove', 'NAME')} takes another node out"
             )
         while self.record is not None and len(self.nodes) < count:
             taken = {node.node_id for node in self.nodes}
@@ -1030,6 +1030,6 @@ class LocalNodes:
             raise ManagerError(
                 f"{self.record_path} says that this cluster has {pluralize(count, 'node')} from port "
                 f"{base_port} on: give --nodes {count} (or more) and --base-port {base_port}, or "
-                f"leave them out. To make it smaller use {self.command('remove', 'NAME', '--node-id')}; for another cluster use "
+                f"leave them out. To make it smaller use {self.command('remove', 'NAME')}; for another cluster use "
                 "another --data-dir"
             )

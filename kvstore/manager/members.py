@@ -31,7 +31,7 @@ def add_member(
     if member := status.member(node_id):
         raise ManagerError(
             f"{node_id} already exists, at {member.host}:{member.port}. If its data or its machine is "
-            f"lost: {local.command('replace', node_id, '--node-id')}"
+            f"lost: {local.command('replace', node_id)}"
         )
     if witness:
         _check_can_add_witness(status)
@@ -61,12 +61,12 @@ def replace_member(
     member = status.member(node_id)
     if node is None and member is None:
         raise ManagerError(
-            f"there is no {node_id} to replace. To add it: {local.command('add', node_id, '--node-id')}"
+            f"there is no {node_id} to replace. To add it: {local.command('add', node_id)}"
         )
     if (node and lifecycle.processes.find(node)) or (member and _member_responds(member)):
         raise ManagerError(
             f"{node_id} is running, and only a lost node can be replaced. To rebuild a running node, "
-            f"use {local.command('remove', node_id, '--node-id')}, then {local.command('add', node_id, '--node-id')}"
+            f"use {local.command('remove', node_id)}, then {local.command('add', node_id)}"
         )
     operator.check_quorum_without(node_id, status)
     new = node or local.new_node(node_id, witness=bool(member and member.witness))
@@ -100,7 +100,7 @@ def _roll_back_add(lifecycle: NodeLifecycle, node_id: str, report: Report) -> No
         # The new node could not be removed from the cluster, so don't stop its process. It may
         # already be a voter that the majority needs.
         report(
-            f"{node_id} can't be removed again now ({error}). Use {lifecycle.local.command('remove', node_id, '--node-id')} later."
+            f"{node_id} can't be removed again now ({error}). Use {lifecycle.local.command('remove', node_id)} later."
         )
 
 

@@ -49,7 +49,7 @@ def restart_if_dead(
         node.pid_file.unlink(missing_ok=True)
         yield (
             f"{node.node_id} has ended. It was started by hand, and may have been stopped on "
-            f"purpose. To start it again: {local.command('start', node.node_id, '--node-id')}"
+            f"purpose. To start it again: {local.command('start', node.node_id)}"
         )
     if runs or not node.pid_file.exists():
         # Nothing to restart: the node runs, or was stopped on purpose, which removes its pid file.

@@ -96,7 +96,7 @@ def query_node(
     except ssl.SSLCertVerificationError as error:
         hint = _NEEDS_AUTHORITY
         if error.verify_code in _HOSTNAME_MISMATCH_CODES:
-            hint = f". Make one with this name: {cluster_command('certs', 'DIR', '--to')} --hosts {address.host}"
+            hint = f". Make one with this name: {cluster_command('certs', 'DIR')} --hosts {address.host}"
         raise LoginError(f"its TLS certificate is refused: {error.verify_message}", hint) from None
     except ssl.SSLError as error:
         if error.reason == "WRONG_VERSION_NUMBER":

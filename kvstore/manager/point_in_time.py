@@ -230,13 +230,13 @@ def _older_backup_hint(
     ours = [base for past in pasts for base in past.bases if base.path and base.unix_ms <= unix_ms]
     if ours:
         path = max(ours, key=lambda base: base.unix_ms).path
-        return f"\nThe last backup before it is {path}: {manual_links.cluster_command('restore', str(path), '--from')}"
+        return f"\nThe last backup before it is {path}: {manual_links.cluster_command('restore', str(path))}"
     # This cluster has no known backup from before ``unix_ms``. List any other backups that are old
     # enough, and warn that they may belong to another cluster.
     others = "".join(f"\n  {path}" for path in last_backups(directories, unix_ms))
     return others and (
         "\nOther clusters, or one that was here before, have left backups from before it. If one of "
-        f"these is yours: {manual_links.cluster_command('restore', 'FILE', '--from')}{others}"
+        f"these is yours: {manual_links.cluster_command('restore', 'FILE')}{others}"
     )
 
 

@@ -91,7 +91,7 @@ def _last_committed_entry(cluster_id: str, addresses: Sequence[Address]) -> tupl
         if not has_majority or time.monotonic() > deadline:
             raise ManagerError(
                 "no majority of its nodes follows a primary. Bring back the missing nodes, or save all that a "
-                f"survivor has: {cluster_command('backup', 'FILE', '--to')} --from-node HOST:PORT"
+                f"survivor has: {cluster_command('backup', 'FILE')} --from-node HOST:PORT"
             )
         time.sleep(POLL_S)
 

@@ -78,7 +78,7 @@ def resolve_interrupted_restore(
     if not (has_old_data or is_repeated):
         raise ManagerError(
             "a restore was interrupted here, and there was no data before. Repeat it with "
-            f"{local.command('restore', 'FILE', '--from')}. Or, for a new cluster without data, delete {local.record_path} and "
+            f"{local.command('restore', 'FILE')}. Or, for a new cluster without data, delete {local.record_path} and "
             f"{local.data_dir / first_node.node_id}"
         )
     local.roll_back_restore()

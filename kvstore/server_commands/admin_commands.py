@@ -434,7 +434,7 @@ def _check_newcomer(node: RaftNode, members: Membership, newcomer: Member) -> No
             raise BadRequestError(
                 f"{member.node_id} at this address is {role}: start it {with_or_without} --witness. "
                 "To change the role, "
-                f"first run {manual_links.cluster_command('remove', member.node_id, '--node-id')}"
+                f"first run {manual_links.cluster_command('remove', member.node_id)}"
             )
     if objection := members.reason_not_to_add(newcomer):
         raise BadRequestError(objection)
@@ -562,7 +562,7 @@ def open_backup(node: RaftNode, machine: StoreMachine, *, whole: bool = False) -
     except RaftError as error:
         raise NoPrimaryError(
             f"this node may lack the last writes, and can't ask for them: {from_raft(error)}. To save what it has: "
-            f"{manual_links.cluster_command('backup', 'FILE', '--to')} --from-node HOST:PORT"
+            f"{manual_links.cluster_command('backup', 'FILE')} --from-node HOST:PORT"
         ) from error
     except (OSError, StateDbError) as error:
         raise NoSpaceError(f"the state can't be copied: {error}") from error

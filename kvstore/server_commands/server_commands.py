@@ -266,7 +266,7 @@ def _catch_up(client: Client) -> None:
         raise NoLeaderError(
             f"{error.reason or 'no primary is known'}. {name} was not written, because this "
             "node may lack the last writes. To save what it has: "
-            f"{cluster_command('backup', 'FILE', '--to')} --from-node HOST:PORT"
+            f"{cluster_command('backup', 'FILE')} --from-node HOST:PORT"
         ) from None
 
 

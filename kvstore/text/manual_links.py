@@ -36,6 +36,8 @@ CLUSTER: Final = "python cluster_manager.py" if _RUNS_FROM_CLONE else "kv-cluste
 CLIENT: Final = "python example_client.py" if _RUNS_FROM_CLONE else "kv-client"
 SERVER: Final = "python kv_store_server.py" if _RUNS_FROM_CLONE else "kv-store-server"
 SERVER_NAME: Final = SERVER.removeprefix("python ")
+# The name with which kv-cluster begins its errors.
+ERROR_PREFIX: Final = "cluster_manager" if _RUNS_FROM_CLONE else CLUSTER
 
 
 def _link(page: str, section: str = "") -> str:
@@ -151,8 +153,7 @@ def format_flag(flag: str, value: object) -> str:
     return f"{flag}{'=' if text.startswith('-') else ' '}{shlex.quote(text)}"
 
 
-# The main thread of a program sets these two, before it starts other threads.
-_uses_action_flag = False
+# The main thread of a program sets this, before it starts other threads.
 _named_cluster = NamedCluster()
 
 
@@ -167,50 +168,25 @@ def commands_for(cluster: NamedCluster) -> Iterator[None]:
         _named_cluster = NamedCluster()
 
 
-@contextmanager
-def action_flag_spelling(is_used: bool) -> Iterator[None]:
-    """Inside the ``with`` block, choose the syntax of commands that messages suggest.
-
-    If the user typed ``--action``, pass True. Messages then say ``--action start`` instead of
-    ``kv-cluster start``, because that user's scripts may parse them.
-    """
-    global _uses_action_flag
-    _uses_action_flag = is_used
-    try:
-        yield
-    finally:
-        _uses_action_flag = False
-
-
-def cluster_command(
-    name: str, operand: str = "", operand_flag: str = "", *, cluster: NamedCluster | None = None
-) -> str:
+def cluster_command(name: str, operand: str = "", *, cluster: NamedCluster | None = None) -> str:
     """Return a command to suggest in a message, like ``kv-cluster remove node4 --data-dir shop``.
 
     It acts on ``cluster``, which defaults to the one of ``commands_for``. The caller may append
     further flags.
-
-    A user who typed ``--action`` gets only the arguments, in that syntax: ``--action remove``,
-    followed by ``operand_flag`` and ``operand``.
     """
-    operand = operand and shlex.quote(operand)
-    if _uses_action_flag:
-        return _build_command("--action", name, f"{operand_flag} {operand}".strip(), cluster)
-    return _build_command(CLUSTER, name, operand, cluster)
+    return _build_command(name, operand and shlex.quote(operand), cluster)
 
 
 def complete_commands(cure: str) -> str:
     """Return the cure of a problem, with its commands as ``cluster_command`` would write them."""
     return _COMMAND_IN_CURE.sub(
-        lambda found: f"`{_build_command(CLUSTER, found[1], found[2].strip())}`", cure
+        lambda found: f"`{_build_command(found[1], found[2].strip())}`", cure
     )
 
 
-def _build_command(
-    program: str, name: str, arguments: str, cluster: NamedCluster | None = None
-) -> str:
+def _build_command(name: str, arguments: str, cluster: NamedCluster | None = None) -> str:
     if name not in LOCAL_SUBCOMMANDS | REMOTE_SUBCOMMANDS:
-        return f"{program} {name} {arguments}".rstrip()
+        return f"{CLUSTER} {name} {arguments}".rstrip()
     cluster = cluster or _named_cluster
     if name in REMOTE_SUBCOMMANDS and (cluster.endpoints or cluster.local_flags is None):
         place = f"--endpoints {cluster.endpoints or 'HOST:PORT'}"
@@ -219,14 +195,8 @@ def _build_command(
         place, cluster = "--data-dir DIR", NamedCluster()
     else:
         place = cluster.local_flags
-    variables = cluster.variables if program == CLUSTER else ""
     secret_flag = cluster.secret_flag if name == "status" else ""
-    return " ".join(filter(None, (variables, program, name, arguments, place, secret_flag)))
-
-
-def error_prefix() -> str:
-    """The name with which kv-cluster begins its errors."""
-    return "cluster_manager" if _uses_action_flag or _RUNS_FROM_CLONE else CLUSTER
+    return " ".join(filter(None, (cluster.variables, CLUSTER, name, arguments, place, secret_flag)))
 
 
 class HelpFormatter(argparse.RawDescriptionHelpFormatter):

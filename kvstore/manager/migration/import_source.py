@@ -40,7 +40,7 @@ class ImportSource(ShardRouter, KeyReader):
 
     def __init__(self, url: str, report: Report) -> None:
         """Connect to the source. Raises ManagerError or OSError."""
-        first = connect_redis(url, "--from: there is no such file, and")
+        first = connect_redis(url, "there is no such file, and")
         self.address = first.address
         self.cluster_id = first.cluster_id()  # None unless the source is a KV Store
         self._report = report

@@ -48,7 +48,7 @@ def run_preflight(
     if wrong := unreachable_target_host(here, (shard.master.host for shard in target.shards)):
         problems.append(
             f"Programs on other hosts would be sent to {wrong}, which is their own: the target needs an "
-            "address that they reach (for a single server, the one in --to)"
+            "address that they reach (for a single server, the one in its URL)"
         )
     if others := other_databases_problem(info):
         problems.append(others)

@@ -43,7 +43,7 @@ def _access_error(error: AccessError) -> ManagerError:
 def connect_redis(url: str, option: str) -> RedisConnection:
     """Connect to the Redis at a URL. Raises ManagerError.
 
-    ``option`` is the prefix of the error message for an invalid URL, such as "--to:".
+    ``option`` is the prefix of the error message for an invalid URL, such as "the target:".
     """
     ours, password = Login.from_environment(), os.environ.get("REDISCLI_AUTH", "")
     login = Login(password=password, certificate=ours.certificate, key=ours.key)

@@ -35,7 +35,7 @@ class TargetStore(ShardRouter):
 
     def __init__(self, url: str) -> None:
         """Connect to the target. Raises ManagerError."""
-        super().__init__(connect_redis(url, "--to:"), "the target")
+        super().__init__(connect_redis(url, "the target:"), "the target")
         self._name = ""  # the CLIENT SETNAME of our connections, set by ``claim``
         # MARKER_KEY and its value. The key shows that a migration into the target is under way.
         # Every call of ``write`` stores it in the target.

@@ -148,7 +148,7 @@ def main(program: str, commit: str) -> None:
             send_batch()
             time.sleep(SAVE_S)
             send_lines(LAST, session)
-            manage("--action=backup", f"--to={data / BACKUP}")
+            manage("backup", str(data / BACKUP))
         finally:
             os.kill(int((data / "node1" / "lock").read_text()), signal.SIGKILL)
         # Keep this machine's temporary path out of the archive.

@@ -17,7 +17,6 @@ from rich.console import Console, Group
 
 import cluster_manager
 import example_client
-from kvstore.cli.action_flag import parse_action_flag
 from kvstore.cli.actions import name_cluster
 from kvstore.cli.output import print_report_as_json
 from kvstore.cli.parsing import parse_subcommand
@@ -34,7 +33,6 @@ from kvstore.text.manual_links import (
     LOCAL_SUBCOMMANDS,
     REMOTE_SUBCOMMANDS,
     NamedCluster,
-    action_flag_spelling,
     cluster_command,
     commands_for,
 )
@@ -104,8 +102,8 @@ def test_every_subcommand_is_suggested_with_the_flags_that_it_has() -> None:
         assert name not in REMOTE_SUBCOMMANDS or "--endpoints" in row.flags, name
 
 
-def suggested_calls() -> Iterator[tuple[str, str, str]]:
-    """Yield the subcommand, operand and operand flag of each hint in kv-cluster's source."""
+def suggested_calls() -> Iterator[tuple[str, str]]:
+    """Yield the subcommand and operand of each hint in kv-cluster's source."""
     for path in SOURCES:
         if path.parent.name in ("manager", "migration", "cli") or path.stem == "cluster_manager":
             for node in ast.walk(ast.parse(path.read_text())):
@@ -115,20 +113,19 @@ def suggested_calls() -> Iterator[tuple[str, str, str]]:
                     words = [getattr(each, "value", None) for each in node.args]
                     if words[0] in ON_A_CLUSTER:
                         words = [each if isinstance(each, str) else "a b" for each in words]
-                        yield (*words, "", "")[:3]
+                        yield (*words, "")[:2]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("uses_action_flag", [False, True])
-def test_each_hint_in_the_source_selects_the_named_directory(uses_action_flag: bool) -> None:
+def test_each_hint_in_the_source_selects_the_named_directory() -> None:
     calls = {*suggested_calls()}
     assert len(calls) > 10
     for call in calls:
-        with action_flag_spelling(uses_action_flag), commands_for(named_by("--data-dir", SHOP)):
+        with commands_for(named_by("--data-dir", SHOP)):
             words = shlex.split(cluster_command(*call).removeprefix(CLUSTER))
-        words += ["--at", "10:32"] if call == ("restore", "", "") else []
+        words += ["--at", "10:32"] if call == ("restore", "") else []
 
-        options = (parse_action_flag if uses_action_flag else parse_subcommand)(words, None)
+        options = parse_subcommand(words, None)
 
         assert (options.action, options.data_dir) == (call[0], Path(SHOP))
 

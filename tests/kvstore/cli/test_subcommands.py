@@ -29,7 +29,7 @@ def empty_directory(tmp_path: Path, monkeypatch) -> None:
 def parsed(line: str) -> dict[str, object]:
     options, server_args = _parse_args(shlex.split(line))
     given = {name: value for name, value in vars(options).items() if value}
-    for name in ("operands", "target_label", "file", "is_subcommand"):
+    for name in ("operands", "target_label"):
         given.pop(name, None)
     return given | {"server_args": server_args}
 
@@ -41,30 +41,24 @@ def exit_of(line: str, capsys) -> tuple[object, str]:
 
 
 @pytest.mark.parametrize(
-    ("new", "old"),
+    ("subcommand", "with_flag"),
     [
-        ("start --nodes 5 -- --fsync no", "start --nodes 5 -- --fsync no"),
-        ("--data-dir stop status --base-port 7000", "status --data-dir stop --base-port 7000"),
-        ("add --learner n", "add --node-id n --learner"),
-        ("remove n --force", "remove --node-id n --force"),
-        ("replace --node-id n", "replace --node-id n"),
-        ("start n", "start --node-id n"),
-        ("stop n --force", "stop --node-id n --force"),
-        ("restart n", "restart --node-id n"),
-        ("status --endpoints h,::1", "status --endpoints h:6379,[::1]:6379"),
-        ("failover", "failover"),
-        ("failover n", "failover --to n"),
-        ("backup f --from-node n", "backup --to f --from-node n"),
-        ("restore f --force", "restore --from f --force"),
-        ("restore --at 1:00 --to f --from d", "restore --at 1:00 --to f --from d"),
-        ("export f --endpoints h:1", "export --to f --endpoints h:1"),
-        ("import f", "import --from f"),
-        ("move u --back", "move --to u --back"),
-        ("certs d --hosts a", "certs --to d --hosts a"),
+        ("start --nodes 5 -- --fsync no", "--action start --nodes 5 -- --fsync no"),
+        ("status --data-dir stop --json", "--data-dir stop --action=status --json"),
+        ("stop n --force", "--force --action stop n"),
     ],
 )
-def test_old_and_new_command_line_syntax_give_the_same_options(new: str, old: str) -> None:
-    assert parsed(new) == parsed(f"--action {old}")
+def test_action_flag_gives_the_same_options_as_the_subcommand(
+    subcommand: str, with_flag: str
+) -> None:
+    assert parsed(with_flag) == parsed(subcommand)
+
+
+@pytest.mark.parametrize("name", ["start", "status", "stop"])
+def test_start_status_and_stop_accept_the_same_arguments_after_the_action_flag(name: str) -> None:
+    line = f"--action {name} --nodes 3 --base-port 7000 --data-dir d -- --fsync no"
+
+    assert parsed(line)["action"] == name
 
 
 @pytest.mark.parametrize("name", SUBCOMMANDS)
@@ -111,7 +105,7 @@ def test_top_level_help_fits_on_one_screen(capsys) -> None:
         ("status -- --fsync no", "status starts no nodes"),
         ("backup", "backup needs FILE, as in"),
         ("failover ''", "failover needs [NAME]"),
-        ("backup a --to b", "unexpected argument 'a'"),
+        ("restore a --from b", "unexpected argument 'a'"),
         ("restore", "restore needs FILE, or --at TIME"),
         ("restore f --at 1:00", "either FILE or --at TIME"),
         ("restore f --endpoints h:1", "--endpoints goes with --keys or --to"),
@@ -128,16 +122,14 @@ def test_usage_error_exits_with_2_and_shows_the_correct_usage(
     assert message in text
 
 
-def test_error_hint_uses_the_old_cli_syntax_only_if_the_user_did(capsys) -> None:
+def test_error_hint_names_a_subcommand_even_after_the_action_flag(capsys) -> None:
     port = str(find_free_ports(3)[0])
 
-    assert main(["restart", "--base-port", port]) == 1
+    assert main(["--action=restart", "--base-port", port]) == 1
     assert (
         f"To create one: python cluster_manager.py start --base-port {port}."
         in capsys.readouterr().err
     )
-    assert main(["--action=restart", "--base-port", port]) == 1
-    assert f"To create one: --action start --base-port {port}." in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -150,7 +142,7 @@ def test_error_hint_uses_the_old_cli_syntax_only_if_the_user_did(capsys) -> None
         ("status --endpoints near:1", ["near"]),
         ("status --data-dir data", []),
         ("status --base-port 7000", []),
-        ("--action status", []),
+        ("--action status", ["far"]),
         ("restore f", []),
         ("verify f", []),
     ],
@@ -233,9 +225,9 @@ def test_version_subcommand_prints_the_same_as_the_version_flag(capsys) -> None:
 
 
 def test_every_cli_flag_belongs_to_a_subcommand() -> None:
-    used = {flag for row in SUBCOMMANDS.values() for flag in (*row.flags, row.operand_flag)}
+    used = {flag for row in SUBCOMMANDS.values() for flag in row.flags}
 
-    assert used - {""} == set(FLAGS)
+    assert used == set(FLAGS)
 
 
 @pytest.mark.parametrize(

@@ -54,7 +54,7 @@ def test_backup_file_holds_exactly_what_the_primary_sent(stream, cluster, tmp_pa
     path.write_bytes(stream.read_bytes())
     (tmp_path / "backup.kv.partial").symlink_to(tmp_path / "theirs")
 
-    done = run("--action", "backup", "--to", path, "--data-dir", cluster.data_dir)
+    done = run("--action", "backup", path, "--data-dir", cluster.data_dir)
 
     assert done.stdout == f"{path} holds 40 keys, the state after entry 40.\n"
     assert done.stderr == f"The earlier {path} was replaced.\n"

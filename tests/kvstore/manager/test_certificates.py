@@ -1,4 +1,4 @@
-"""The certificate authority (CA) and the certificates that ``--action certs`` creates."""
+"""The certificate authority (CA) and the certificates that ``kv-cluster certs`` creates."""
 
 from __future__ import annotations
 
@@ -199,7 +199,7 @@ def test_certs_command_reports_an_incompatible_cryptography_package(
     monkeypatch.delitem(sys.modules, "kvstore.manager.certificates")
     monkeypatch.delattr(manager, "certificates")
 
-    assert main(["--action", "certs", "--to", str(tmp_path / "certs")]) == 1
+    assert main(["--action", "certs", str(tmp_path / "certs")]) == 1
     assert "cannot import name 'x509' from 'cryptography'" in capsys.readouterr().err
 
 
@@ -208,13 +208,13 @@ def test_certs_command_refuses_invalid_host_names(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], hosts: str
 ) -> None:
     with pytest.raises(SystemExit):
-        main(["--action", "certs", "--to", str(tmp_path / "certs"), "--hosts", hosts])
+        main(["--action", "certs", str(tmp_path / "certs"), "--hosts", hosts])
     assert "expected names or addresses without ports" in capsys.readouterr().err
     assert not (tmp_path / "certs").exists()
 
 
 def test_certs_command_ignores_spaces_in_the_host_list(tmp_path: Path) -> None:
-    assert main(["--action", "certs", "--to", str(tmp_path), "--hosts", "10.0.0.1, ::1,a-b.c"]) == 0
+    assert main(["--action", "certs", str(tmp_path), "--hosts", "10.0.0.1, ::1,a-b.c"]) == 0
     assert all((tmp_path / host / "node.pem").exists() for host in ("10.0.0.1", "::1", "a-b.c"))
 
 

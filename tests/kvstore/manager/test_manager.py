@@ -27,6 +27,7 @@ from kvstore.manager.ports import find_free_ports
 from kvstore.manager.processes import process_start_time
 from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError
 from kvstore.settings.parsing import parse_settings
+from kvstore.text.manual_links import CLUSTER
 from tests.kvstore.manager.managed import FAKE_NODE, Cluster, FakeTimeoutClock, command, run
 from tests.raft.support.waits import eventually
 from tests.support.processes.cluster import WAIT_TIMEOUT_S
@@ -451,8 +452,8 @@ def test_stopping_a_cluster_waits_until_its_ports_are_free(make, monkeypatch):
 @pytest.mark.parametrize(
     "action",
     [
-        *("restart", "add --node-id n", "replace --node-id n", "remove --node-id n", "failover"),
-        *("backup --to missing", "export --to missing", "import --from redis://NOBODY", "monitor"),
+        *("restart", "add n", "replace n", "remove n", "failover"),
+        *("backup missing", "export missing", "import redis://NOBODY", "monitor"),
     ],
 )
 def test_manager_commands_without_a_cluster_fail_and_create_no_directory(
@@ -465,7 +466,7 @@ def test_manager_commands_without_a_cluster_fail_and_create_no_directory(
     assert main(argv, FAKE_NODE) == 1
 
     start = (
-        f"--action start --data-dir {cluster.data_dir} --nodes 1 --base-port {cluster.base_port}"
+        f"{CLUSTER} start --data-dir {cluster.data_dir} --nodes 1 --base-port {cluster.base_port}"
     )
     output = f"there is no cluster in {cluster.data_dir}/. To create one: {start}. For nodes"
     assert capsys.readouterr().err.startswith(f"cluster_manager: {output}")
@@ -489,9 +490,9 @@ def test_manager_says_how_to_install_a_missing_package():
 @pytest.mark.parametrize(
     ("action", "exit_status", "message"),
     [
-        ("backup --to DIR/missing/b.kv", 1, "there is no directory DIR/missing: --to names the"),
-        ("export --to DIR", 1, "DIR is a directory: --to names the file to write"),
-        ("certs --to DIR/file", 1, "DIR/file is a file: --to names the directory for the cert"),
+        ("backup DIR/missing/b.kv", 1, "there is no directory DIR/missing: the argument names the"),
+        ("export DIR", 1, "DIR is a directory: the argument names the file to write"),
+        ("certs DIR/file", 1, "DIR/file is a file: the argument names the directory for the cert"),
         # Reading from a named pipe could block for ever.
         ("verify DIR/pipe", 1, "DIR/pipe is not a file"),
         ("start --data-dir DIR/file", 2, "--data-dir: DIR/file is not a directory"),
@@ -610,7 +611,7 @@ def test_status_table_omits_columns_without_data(make, capsys):
         ["node", "role", "port"],
         ["node1", "down", str(cluster.base_port)],
     ]
-    for text in ("Not healthy", "--action start", "--endpoints HOST:PORT"):
+    for text in ("Not healthy", f"{CLUSTER} start", "--endpoints HOST:PORT"):
         assert text in shown
 
 
@@ -627,7 +628,7 @@ def test_status_raises_alarms_after_a_crash_but_not_after_a_stop(make, capsys):
     cluster.end()
     assert main(status) == 1
     shown = capsys.readouterr().out
-    assert "all nodes here are stopped" in shown and "--action start" in shown
+    assert "all nodes here are stopped" in shown and f"{CLUSTER} start" in shown
     assert "NODE_DOWN" not in shown and "disaster" not in shown
 
 
@@ -655,7 +656,7 @@ def test_interrupting_the_cluster_monitor_leaves_the_nodes_running(make):
     stdout, _ = watching.communicate(timeout=WAIT_TIMEOUT_S)
 
     assert watching.returncode == 0
-    assert stdout.endswith(f"running (--action stop --data-dir {cluster.data_dir} stops them).\n")
+    assert stdout.endswith(f"running ({CLUSTER} stop --data-dir {cluster.data_dir} stops them).\n")
     assert cluster.running() == ["node1"]
 
 
@@ -742,42 +743,31 @@ def test_cluster_monitor_does_not_restart_a_node_that_was_stopped_on_purpose(mak
 @pytest.mark.parametrize(
     ("argv", "message"),
     [
-        (["--action", "explode"], "invalid choice: 'explode'"),
+        (["--action", "explode"], "there is no command 'explode'"),
         ([], "COMMAND --help shows its flags"),
         (["--act", "start"], "start has no --act"),
         (["--action", "start", "--nodes", "0"], "1 to 7 voters, not 0"),
         (["--action", "start", "--nodes", "8"], "1 to 7 voters, not 8. For more copies"),
         (["--action", "start", "--timeout", "-1"], "--timeout: expected seconds, more than 0, not"),
         (["--action", "status", "--endpoints", ":1"], "expected HOST:PORT, not ':1'"),
-        (["--action", "backup", "--to", "b", "--from-node", "h:"], "--from-node: expected a port"),
-        (["--action", "start", "--fsync", "no"], "--fsync (flags for the servers go after --)"),
+        (["--action", "backup", "b", "--from-node", "h:"], "--from-node: expected a port"),
+        (["--action", "start", "--fsync", "no"], "no --fsync. Flags for the servers go after --"),
         (["--action", "start", "--base-port", "55534"], "peer port would be 65536"),
         (["--action", "start", "--", "--prot", "1"], "did you mean '--port'?"),
         (["--action", "start", "--", "--fsync", "maybe"], "--fsync: expected always or no"),
         (["--action", "start", "--", "--port=1"], "leave out --port: the manager sets it"),
         (["--action", "start", "--", "--primary"], "leave out --primary: the manager sets it"),
         (["--action", "start", "--", "--learner"], "leave out --learner: the manager sets it"),
-        (["--action", "add"], "--action add needs --node-id"),
-        (["--action", "replace"], "--action replace needs --node-id"),
-        (["--action", "status", "--node-id", "n"], "--node-id goes with --action start or stop or"),
-        (["--action", "stop", "node2"], "To name a node: --action stop --node-id node2"),
-        (["--action", "stop", "--node-id", ""], "--node-id is empty"),
-        (["--action", "remove", "--node-id", "n", "--learner"], "--learner goes with --action add"),
-        (["--action", "stop", "--json"], "--json goes with --action status or top or memory only"),
-        (["--action", "backup"], "--action backup needs --to"),
-        (["--action", "move", "--to", "u", "--back", "--dry-run"], "not allowed with"),
-        (["--action", "verify"], "--action verify needs FILE"),
-        (["--action", "restore", "--force"], "--action restore needs --from"),
+        (["add"], "add needs NAME"),
+        (["stop", ""], "stop needs [NAME]"),
+        (["remove", "n", "--learner"], "remove has no --learner: it goes with add"),
+        (["--action", "move", "u", "--back", "--dry-run"], "not allowed with"),
+        (["--action", "verify"], "verify needs FILE"),
+        (["--action", "restore", "--force"], "restore needs FILE, or --at TIME"),
         (["--action", "restore", "--from", "f", "--keys", "*"], "--keys and --to go with --at"),
         (
             ["--action", "restore", "--at", "1:00", "--endpoints", "h:1"],
             "--endpoints goes with --keys",
-        ),
-        (["--action", "start", "--force"], "--force goes with --action stop or restart or remove"),
-        (["--action", "start", "backup.kv"], "FILE goes with --action verify only"),
-        (
-            ["--action", "restart", "--to", "n"],
-            "--to goes with --action failover or backup or restore or export or move or certs only",
         ),
     ],
 )
@@ -893,7 +883,7 @@ def test_manager_reports_nodes_that_run_from_another_data_directory(make, tmp_pa
     shape = ("--nodes", 1, "--base-port", cluster.base_port, "--data-dir", other)
 
     status = run("--action", "status", *shape)
-    remove = run("--action", "remove", "--node-id", "node1", *shape)
+    remove = run("--action", "remove", "node1", *shape)
     start = run("--action", "start", *shape)
     # ``stop`` finds the other cluster's processes even if they use different ports.
     stop = run("--action", "stop", "--base-port", find_free_ports(1)[0], "--data-dir", other)
@@ -913,7 +903,7 @@ def test_manager_reports_nodes_that_run_from_another_data_directory(make, tmp_pa
 
 @pytest.mark.cluster
 def test_cluster_start_completes_when_its_stdout_is_closed(make):
-    """``--action start | head -1`` does not interrupt the start."""
+    """``kv-cluster start | head -1`` does not interrupt the start."""
     cluster = make(nodes=1)
     reader, writer = os.pipe()
     os.close(reader)

@@ -201,7 +201,7 @@ def test_manager_waits_until_an_added_node_becomes_a_voter(cluster: Cluster, mak
     """The node gets the next free port, and later starts include it."""
     busy, free = cluster.base_port + 3, cluster.base_port + 4
     with socket.create_server(("127.0.0.1", busy)):
-        done = run("--action", "add", "--node-id", "extra", "--data-dir", cluster.data_dir)
+        done = run("--action", "add", "extra", "--data-dir", cluster.data_dir)
 
     assert done.stdout == (
         f"Starting extra on port {free} (SECONDARY)...\n"
@@ -261,7 +261,7 @@ def test_removing_a_node_stops_its_process_but_keeps_its_data(cluster: Cluster):
     removed = cluster.status().member("node1")
     assert removed is not None
 
-    done = run("--action", "remove", "--node-id", "node1", "--data-dir", cluster.data_dir)
+    done = run("--action", "remove", "node1", "--data-dir", cluster.data_dir)
 
     output = done.stdout.splitlines()
     assert output[:2] == [

@@ -1,4 +1,4 @@
-"""``--action restore --at`` on real nodes."""
+"""``kv-cluster restore --at`` on real nodes."""
 
 from __future__ import annotations
 

@@ -116,7 +116,7 @@ def test_status_names_the_environment_variable_to_set_when_access_is_refused(
     where = ["--endpoints", str(Address(*locked.server_address))]
 
     assert main(["--action", "status", *where]) == 1
-    assert main(["--action", "backup", "--to", str(tmp_path / "b"), *where]) == 1
+    assert main(["--action", "backup", str(tmp_path / "b"), *where]) == 1
 
     captured = capsys.readouterr()
     assert shown in " ".join(captured.out.split())
@@ -145,7 +145,7 @@ def test_backup_of_a_specific_node_uses_the_login_from_the_environment(
     used: list[Login] = []
     monkeypatch.setattr(local_node_registry, "use_login", used.append)
 
-    assert main(["--action", "backup", "--to", "b", "--from-node", nobody]) == 1
+    assert main(["--action", "backup", "b", "--from-node", nobody]) == 1
 
     assert "Connection refused" in capsys.readouterr().err
     assert {login.speaks_tls for login in used} == {True}
@@ -154,7 +154,7 @@ def test_backup_of_a_specific_node_uses_the_login_from_the_environment(
 def test_backup_error_suggests_choosing_a_node_if_there_is_no_primary(capsys, tmp_path, nobody):
     path = str(tmp_path / "backup.kv")
 
-    assert main(["--action", "backup", "--to", path, "--endpoints", nobody]) == 1
+    assert main(["--action", "backup", path, "--endpoints", nobody]) == 1
 
     assert "--from-node" in capsys.readouterr().err
 
@@ -184,9 +184,9 @@ def test_status_subcommand_with_the_wait_flag_returns_once_all_nodes_are_back(cl
 def test_failover_and_remove_subcommands_work_on_a_remote_cluster(cluster: Cluster):
     where = ("--endpoints", endpoints(cluster, "node3"))
 
-    moved = run("--action", "failover", "--to", "node2", *where)
-    removed = run("--action", "remove", "--node-id", "node1", *where)
-    refused = run("--action", "remove", "--node-id", "node9", *where)
+    moved = run("--action", "failover", "node2", *where)
+    removed = run("--action", "remove", "node1", *where)
+    refused = run("--action", "remove", "node9", *where)
 
     assert moved.stdout == "node2 is the primary now, in place of node1.\n"
     assert removed.stdout == "node1 is no longer a member.\n2 nodes tolerate 0 failures.\n"
@@ -216,8 +216,8 @@ def test_monitoring_a_remote_cluster_prints_health_changes_with_timestamps(clust
 @pytest.mark.parametrize(
     ("argv", "message"),
     [
-        (["--action", "start"], "start needs the host itself, so run it there"),
-        (["--action", "replace", "--node-id", "n"], "--action remove takes a lost node out"),
+        (["--action", "start"], "start has no --endpoints: it needs the nodes' own machine"),
+        (["--action", "replace", "n"], "replace has no --endpoints"),
         (["--action", "status", "--nodes", "3"], "not for --endpoints"),
         (["--action", "status", "--", "--fsync", "no"], "not for --endpoints"),
     ],

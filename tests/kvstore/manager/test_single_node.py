@@ -29,7 +29,7 @@ def test_primary_hands_over_leadership_before_it_is_stopped(cluster: Cluster, ru
     assert "2 of 3 nodes tolerate 0 failures" in text and "start node1" in text
     assert cluster.watch() == []
     assert cluster.running() == ["node2", "node3"]
-    assert run("--action stop --node-id node1") == (0, "node1 is stopped already.\n")
+    assert run("--action stop node1") == (0, "node1 is stopped already.\n")
 
     for line in ("stop node2", "restart node3"):
         status, text = run(line)

@@ -246,7 +246,7 @@ def test_status_suggests_another_endpoint_when_the_only_one_is_dead(capsys, nobo
     where = ["--endpoints", nobody]
 
     assert main(["--action", "status", *where]) == 1
-    assert main(["--action", "failover", "--to", "node1", *where]) == 1
+    assert main(["--action", "failover", "node1", *where]) == 1
 
     captured = capsys.readouterr()
     assert "Not known: no node answers at the addresses in --endpoints." in captured.out
@@ -278,7 +278,7 @@ def test_health_check_warns_if_the_primary_has_not_contacted_every_voter_yet():
     assert status.flaws == ("node1 has not reached every voter yet",)
 
 
-@pytest.mark.parametrize("argv", [("status", "--wait"), ("failover", "--to", "node1")])
+@pytest.mark.parametrize("argv", [("status", "--wait"), ("failover", "node1")])
 def test_subcommands_that_need_a_primary_keep_polling_until_it_is_available(
     argv, monkeypatch, capsys, nobody
 ):
@@ -488,7 +488,7 @@ def test_error_messages_escape_control_characters_in_file_names(capsys):
         main(["--action", "verify", "a", "b\x1b"])
 
     output = capsys.readouterr().err
-    assert r"a\u001b]0;b\u0007 is not a file" in output and r"arguments: b\u001b" in output
+    assert r"a\u001b]0;b\u0007 is not a file" in output and r"argument 'b\x1b'" in output
 
 
 # ---- Every node's view ---------------------------------------------------------------------------

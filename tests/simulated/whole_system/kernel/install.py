@@ -334,7 +334,6 @@ def _separate_clients() -> None:
     for module, name in (
         ("kvstore.manager.node_client", "_login"),
         ("kvstore.manager.node_client", "_secret"),
-        ("kvstore.text.manual_links", "_uses_action_flag"),
     ):
         kernel.keep_for_each_process(importlib.import_module(module), name)
 
