@@ -211,8 +211,7 @@ BEFORE_A_RELEASE: Final = {
         cluster/test_witness.py
         kvstore/system/test_host_checks.py
         kvstore/persistence/test_small_disks.py
-        kvstore/proxy/test_access.py::test_pool_gives_each_client_its_own_connection_to_an_older_server
-        kvstore/proxy/test_access.py::test_proxy_does_not_duplicate_writes_on_an_older_server
+        kvstore/proxy/test_access.py::test_proxy_and_client_refuse_a_node_below_level_11_and_name_the_step
         kvstore/redis_client/test_discovery.py
         kvstore/redis_client/test_servers.py
         kvstore/connections/test_server.py::test_nodes_find_each_other_again_after_all_their_ports_change

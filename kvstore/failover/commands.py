@@ -33,6 +33,8 @@ KEY_READS: Final = parse_names(
     ZCARD ZCOUNT ZLEXCOUNT ZSCORE ZMSCORE ZRANK ZREVRANK ZRANDMEMBER ZDIFF ZINTER ZUNION ZSCAN
     ZRANGE ZRANGEBYLEX ZRANGEBYSCORE ZREVRANGE ZREVRANGEBYLEX ZREVRANGEBYSCORE
     GEODIST GEOHASH GEOPOS GEOSEARCH XINFO XLEN XPENDING XRANGE XREAD XREVRANGE
+    GETS SUBSTR DIGEST LCS BITFIELD_RO OBJECT SORT_RO PFCOUNT ZINTERCARD
+    HTTL HPTTL HEXPIRETIME HPEXPIRETIME GEORADIUS_RO GEORADIUSBYMEMBER_RO
     """
 )
 # Commands that never write, so after a failure they can simply be sent again. They need no ONCE
@@ -162,7 +164,6 @@ def pack(*arguments: bytes) -> bytes:
 
 
 _UP_TO_FIRST_ARGUMENT: Final = re.compile(rb"\*\d+\r\n\$\d+\r\n[^\r]*\r\n\$(\d+)\r\n")
-READ: Final = pack(b"EXISTS", b"")  # a cheap read that tests whether a node can serve
 
 
 def unpack(request: bytes) -> list[bytes]:

@@ -34,6 +34,7 @@ from kvstore.failover.errors import (
     VerdictError,
     is_expired_batch,
     is_interrupted_batch,
+    old_node_error,
 )
 from kvstore.failover.handshakes import TaskWaiter, ThreadWaiter, Turn
 from kvstore.failover.link import Link
@@ -42,8 +43,12 @@ from kvstore.failover.outage import Deadline, Outage
 from kvstore.failover.session import FAILWATCH, HELLO
 from kvstore.failover.silence import Silence
 from kvstore.failover.tickets import ticket_request
+from kvstore.protocol.error_kinds import ErrorKind, error_kind
 
 _ID: Final = pack(b"ONCE", b"ID")
+# A harmless request that nodes below level 11 don't know. Until one connection to the cluster has
+# succeeded, each sends it, so that such a node is refused at once, and not in its first failover.
+_LEVEL_CHECK: Final = pack(b"ONCE", b"SCRIPTS", b"0" * 40)
 # A connection that waits in the handshake queue checks this often whether to give up.
 _QUEUE_CHECK_S: Final = 1.0
 _ANSWER_POLL_S: Final = 0.005
@@ -308,6 +313,8 @@ class FailoverConnection(Link):
         """
         session, cluster = self._session, self._cluster
         requests = [*settings, HELLO, _ID]
+        if not cluster.has_sessions:
+            requests.append(_LEVEL_CHECK)
         # Tell the node which earlier connection sent our last write, so that a WAIT on this
         # connection also covers that write.
         if session.writer_token:
@@ -324,13 +331,14 @@ class FailoverConnection(Link):
         for reply in replies[: len(settings)]:
             if isinstance(reply, ReplyError):
                 raise reply
-        hello, token = replies[len(settings) :][:2]
+        hello, token, *others = replies[len(settings) :]
         if isinstance(hello, ReplyError):
             return hello
-        # ``token`` is the node's id for this connection. Nodes before 0.8.0 reply with an error
-        # instead.
-        if not isinstance(token, ReplyError):
-            self._take_token(token.encode() if isinstance(token, str) else token, outage)
+        for reply in (token, *others):
+            if isinstance(reply, ReplyError):
+                is_old = error_kind(reply) is ErrorKind.UNKNOWN_SUBCOMMAND
+                raise old_node_error(self._node) if is_old else LinkError(str(reply))
+        self._take_token(token.encode() if isinstance(token, str) else token, outage)
         session.on_hello(int(hello))
         self._node.detector.delays.record_round_trip(now_s() - began_s)
         if isinstance(cluster, DiscoveringCluster):
@@ -374,12 +382,14 @@ class FailoverConnection(Link):
             for at in range(0, len(shas), _SHAS_MAX)
         ]
         answers = await self._ask(b"".join(questions), deadline, len(questions))
-        if any(isinstance(answer, ReplyError) for answer in answers):  # a node before 0.10.0
-            command, known = (b"SCRIPT", b"LOAD"), [0] * len(texts)
-        else:
-            command, known = (b"ONCE", b"SCRIPT"), [has for answer in answers for has in answer]
+        for answer in answers:
+            if isinstance(answer, ReplyError):
+                raise LinkError(f"{self._node} does not say which scripts it has: {answer}")
+        known = [has for answer in answers for has in answer]
         loads = [
-            pack(*command, text) for text, has in zip(texts.values(), known, strict=True) if not has
+            pack(b"ONCE", b"SCRIPT", text)
+            for text, has in zip(texts.values(), known, strict=True)
+            if not has
         ]
         return await self._ask(b"".join(loads), deadline, len(loads))
 

@@ -37,7 +37,7 @@ from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
 from kvstore.failover.clock import TIMER_ERROR_S, now_s, ran_late
-from kvstore.failover.commands import READ, pack
+from kvstore.failover.commands import pack
 from kvstore.failover.delays import PATIENCE_S_MAX, Delays
 from kvstore.failover.errors import (
     LinkError,
@@ -64,7 +64,6 @@ SILENT_S_MAX: Final = 10.0
 # A probe is abandoned after ``_TIMEOUTS_MAX * timeout``. The same factor limits how far the timeout
 # can grow for a node that keeps answering late.
 _TIMEOUTS_MAX: Final = 4
-_PROBE_READ: Final = pack(b"ONCE", b"PROBE", b"READ")
 
 
 class ProbedNode(Protocol):
@@ -108,9 +107,6 @@ class Prober(Protocol):
     async def open(self, node: Any, timeout_s: float) -> ProbeConnection:
         """Connect, without a login. Raises a LinkError."""
 
-    async def log_in(self, connection: Any) -> None:
-        """Log in, as nodes before 0.9.0 require for health probes. Raises a LinkError."""
-
     async def sleep(self, duration_s: float) -> None: ...
 
     def on_verdict(self, node: Any, failure: LinkError) -> None:
@@ -146,9 +142,6 @@ class Detector:
         # detector's connection, by calling ``release``.
         self._owner: Prober | None = None
         self._probed_s = self._start_after_s = -math.inf
-        # The probe command's mode. STATE also asks whether the node can serve. For nodes before
-        # 0.10.0, which refuse STATE, this becomes LOCAL.
-        self._mode = b"STATE"
         # The running probe loop, and the open connection for probes. Both are stored by process id,
         # so that a forked child does not use its parent's. ``os.register_at_fork`` would not work
         # under uWSGI.
@@ -293,39 +286,14 @@ class Detector:
         state = b""
         for start in range(0, len(named) or 1, TOKENS_MAX):
             asked, asked_s = named[start : start + TOKENS_MAX], now_s()
-            reply = await self._reports(prober, [each.token for each in asked])
+            request = pack(b"ONCE", b"PROBE", b"STATE", *(each.token for each in asked))
+            reply = await self._request(prober, request)
             if isinstance(reply, list):
-                state = reply[-1] if len(reply) > len(asked) else b""
+                state = reply[-1]
                 for silence, report in zip(asked, reply, strict=False):
                     silence.add(report, asked_s)
         needs_majority = any(silence.needs_majority for silence in questions)
-        if not state and needs_majority:
-            state = await self._state_of_older_node(prober, has_probe=isinstance(reply, list))
         self._on_state(prober, state, needs_majority=needs_majority)
-
-    async def _reports(self, prober: Prober, tokens: list[bytes]) -> Any:
-        """Ask the node for the status of some of its connections, and return its reply.
-
-        ``tokens`` are the node's ids for those connections. From version 0.10.0 on, the reply also
-        says whether the node can serve.
-        """
-        reply = await self._request(prober, pack(b"ONCE", b"PROBE", self._mode, *tokens))
-        if isinstance(reply, ReplyError) and self._mode == b"STATE":
-            self._mode = b"LOCAL"
-            return await self._reports(prober, tokens)
-        return reply
-
-    async def _state_of_older_node(self, prober: Prober, *, has_probe: bool) -> bytes:
-        """Test with a read whether a node can serve. Nodes before 0.10.0 don't report that."""
-        connection = await self._connection(prober)
-        connection.write(_PROBE_READ if has_probe else READ)
-        try:
-            with suppress(ReplyError):
-                await connection.read(self._timeout_s(prober))
-        except LinkError:
-            self._close()
-            return b"UNAVAILABLE"
-        return b"SERVING"
 
     # ---- Verdicts ----
 
@@ -407,17 +375,14 @@ class Detector:
                 self._close()
         return await self._exchange(prober, request)
 
-    async def _exchange(self, prober: Prober, request: bytes, *, may_log_in: bool = True) -> Any:
+    async def _exchange(self, prober: Prober, request: bytes) -> Any:
         connection = await self._connection(prober)
         connection.write(request)
         try:
             return await self._wait(prober, connection.read)
         except ReplyError as error:
             self.heard_s = now_s()
-            if not (may_log_in and str(error).startswith("NOAUTH")):
-                return error
-        await prober.log_in(connection)
-        return await self._exchange(prober, request, may_log_in=False)
+            return error
 
     async def _connection(self, prober: Prober) -> ProbeConnection:
         pid = os.getpid()
@@ -427,7 +392,6 @@ class Detector:
         return connection
 
     def _close(self) -> None:
-        self._mode = b"STATE"
         if (connection := self._standing.pop(os.getpid(), None)) is not None:
             connection.close()
 

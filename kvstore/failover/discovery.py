@@ -56,9 +56,9 @@ class DiscoveringCluster(KnownCluster):
         """Update the known nodes from ``reply``, the list of nodes that a new connection got.
 
         Returns the address that the connected node advertises, which differs from ``node`` behind a
-        load balancer. Versions before 0.8.0 send an error instead of a list, which is ignored.
+        load balancer.
         """
-        if not isinstance(reply, Exception) and (node, reply) != self._last_learned:
+        if (node, reply) != self._last_learned:
             self.learn(node, reply)
         return self._leads_to.get(node, node)
 

@@ -11,6 +11,8 @@ from typing import Final
 
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
 
+UPGRADE_STEP: Final = "stop all nodes, and start them with this release"
+
 TOO_MANY_CLIENTS: Final = "max number of clients reached"
 _TLS_CLOSED: Final = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)
 
@@ -70,6 +72,11 @@ class UnresumableError(Exception):
     """A write in flight can't be retried safely, and it is unknown whether it took effect."""
 
 
+def old_node_error(node: object) -> ReplyError:
+    """Return the error for a node below level 11, which lacks some of the ONCE subcommands."""
+    return ReplyError(f"ERR {node} runs a version of KV Store before 0.10.0: {UPGRADE_STEP}")
+
+
 def failure_of_reply(text: str) -> LinkError:
     """Classify an error reply to one of the client's internal requests, such as a probe."""
     kind = error_kind(text)
@@ -101,11 +108,6 @@ def is_expired_batch(text: str) -> bool:
 def is_interrupted_batch(text: str) -> bool:
     """Whether this is the error RESUME, which tells the client to reconnect and retry."""
     return text.startswith("RESUME ") and error_kind(text) is ErrorKind.INTERRUPTED_BATCH
-
-
-def is_unknown_subcommand(text: str) -> bool:
-    """Whether an error says that the node is too old to know one of our subcommands."""
-    return error_kind(text) is ErrorKind.UNKNOWN_SUBCOMMAND
 
 
 def is_too_large(text: str) -> bool:

@@ -56,7 +56,6 @@ from kvstore.failover.errors import (
     UnresumableError,
     is_lost_reply,
     is_too_large,
-    is_unknown_subcommand,
 )
 from kvstore.failover.nodes import IdleSession, KnownCluster
 from kvstore.failover.sent_scripts import SCRIPTING, SentScripts, may_publish
@@ -136,7 +135,7 @@ class Session:
         # How many batches of requests were sent, including read-only ones. ONCE FENCE does not
         # count.
         self.sent_count = 0
-        self.token = b""  # the node's id for this connection; empty with nodes before 0.8.0
+        self.token = b""  # the node's id for this connection; empty until the node has sent it
         # The id of the last connection on which we sent a write. WAIT covers only its own
         # connection's writes, so a new connection passes this id to the node to inherit them.
         self.writer_token = b""
@@ -470,9 +469,7 @@ class Session:
             # The node runs with a low --max-request-bytes, and closes the connection now.
             self._cluster.fence_writes_max = len(self._fencing) // 2
             raise LinkError(f"the fence is repeated in smaller parts on a new connection: {reply}")
-        # Nodes before 0.10.0 can't cancel writes, and answer "unknown subcommand". Ignore that
-        # error.
-        if isinstance(reply, Exception) and not is_unknown_subcommand(str(reply)):
+        if isinstance(reply, Exception):
             # The node has refused ONCE FENCE, for example because its disk is full or an ACL
             # forbids it. If only reads are queued, send them anyway, because they may still work.
             if not self.state.transaction and all(name in NON_WRITING for name, _ in self.queued):
@@ -484,8 +481,6 @@ class Session:
             self._cluster.abandoned.pop(session_id, None)
             self._cluster.on_fenced(session_id, done_count)
         self.is_fenced, self._fencing = self._is_last_fence, {}
-        if isinstance(reply, Exception) and self.state.transaction:
-            raise LinkError("the fence has aborted the transaction, which a new connection reopens")
         return PENDING
 
     def _on_pop_reply(self, request: Request, reply: Any) -> Any:
@@ -621,7 +616,7 @@ def _parse_done_counts(fence_reply: Any) -> Iterator[float]:
 
     The count is infinite where the node has not told it, so the iterator never ends.
     """
-    counts = [] if isinstance(fence_reply, Exception) else fence_reply.split()[1:]
+    counts = fence_reply.split()[1:]
     return chain((int(each) if each.isdigit() else math.inf for each in counts), repeat(math.inf))
 
 

@@ -169,8 +169,7 @@ def _read_cluster(args: argparse.Namespace) -> tuple[DiscoveringCluster, TlsFile
     has_tls = files.authority or args.tls_cert or "rediss://" in text.lower()
     nodes = dict.fromkeys(shared_node(each.address) for each in endpoints)
     # If there is a client certificate, return the TLS files even with TLS off. The proxy then turns
-    # TLS on if a node demands it. Configurations for 0.9.0 and earlier need that, because they set
-    # only KV_TLS_CERT to get TLS.
+    # TLS on if a node demands it. So KV_TLS_CERT alone is enough to get TLS.
     files = replace(files, is_on=bool(has_tls))
     return DiscoveringCluster([*nodes]), files if has_tls or certificate else None
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple
 
 from kvstore.failover.commands import pack
-from kvstore.failover.errors import LinkError, ReplyError
+from kvstore.failover.errors import UPGRADE_STEP, LinkError, ReplyError, old_node_error
 from kvstore.failover.nodes import KnownNode
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from kvstore.protocol.timeouts import KEEPALIVE_S
@@ -41,32 +41,28 @@ def greeting_request(remote_address: str = "") -> bytes:
     return pack(b"ONCE", b"PROXY")
 
 
-def parse_greeting(reply: Any, node: KnownNode, *, is_remote: bool = False) -> Greeting | None:
+def parse_greeting(reply: Any, node: KnownNode) -> Greeting:
     """Parse a node's reply to ONCE PROXY, the first request on each of the proxy's connections.
 
-    Returns None if the node is older than 0.9.0, and so does not know that request. Raises a
-    LinkError.
+    Raises a LinkError.
     """
     match reply:
         case [bytes(token), int(size_bytes), int(is_logged_in), int(is_serving), *rest]:
+            # Some nodes of level 11 leave out the last two items.
             dead_host_s, admits_newcomers, *_ = rest or (DEAD_HOST_S, 0)
             flags = bool(is_logged_in), bool(is_serving)
             return Greeting(token, size_bytes, *flags, dead_host_s, bool(admits_newcomers))
         case ReplyError() if error_kind(reply) is ErrorKind.UNKNOWN_COMMAND:
             raise ReplyError(
-                f"ERR kv-proxy: {node} is not a KV Store node, but Redis, a proxy, or older than 0.7.0"
+                f"ERR kv-proxy: {node} is not a KV Store node, but Redis or a proxy. Or it is too "
+                f"old: {UPGRADE_STEP}"
             )
         case ReplyError() if error_kind(reply) is ErrorKind.TLS_REQUIRED:
             raise ReplyError(f"ERR kv-proxy: {node} speaks TLS: start kv-proxy with --tls-ca")
-        case ReplyError() if error_kind(reply) is not ErrorKind.UNKNOWN_SUBCOMMAND:
-            raise reply
-        # Refuse a remote client if the node is older than 0.9.0. Such a node sees only the proxy's
-        # address, so it might admit the client without a password. Remote clients must
-        # authenticate: see guarantee G10 in README.md.
-        case ReplyError() if is_remote:
-            raise ReplyError("DENIED kv-proxy serves other hosts only with nodes of 0.9.0 or newer")
+        case ReplyError() if error_kind(reply) is ErrorKind.UNKNOWN_SUBCOMMAND:
+            raise old_node_error(node)
         case ReplyError():
-            return None
+            raise reply
     raise LinkError("the server is not a KV Store node")
 
 

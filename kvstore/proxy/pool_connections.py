@@ -89,8 +89,6 @@ class _Spare(PooledUpstream):
         # The node now demands a password, but the clients that wait for this connection have none.
         elif not self.session.is_logged_in:
             self.give_up(ReplyError(_NEEDS_LOGIN))
-        elif self._greeting is None:
-            self.give_up(LinkError(f"{self._node} is too old for --pool: upgrade it"))
         else:
             self._pool.on_dial_ended(self._group, self)
             super().on_frames(frames, scanner)

@@ -316,7 +316,7 @@ class PooledUpstream(Upstream):
         session, deadline = self.session, NO_DEADLINE
         if needs_admission:
             greeting = parse_greeting(await self._require(greeting_request(), deadline), self._node)
-            if greeting is None or not greeting.admits_newcomers:
+            if not greeting.admits_newcomers:
                 assert self._holder_in is not None
                 self._holder_in.admits_newcomers = False
                 self._give_to_spare()
@@ -465,7 +465,7 @@ class PooledUpstream(Upstream):
         assert group is not None
         is_logged_in = session.is_logged_in or bool(session.state.logins)
         is_open = self._state is not CLOSED and self._has_connected
-        may_share = is_open and is_logged_in and self._greeting is not None
+        may_share = is_open and is_logged_in
         if may_share and group is self._pool.find_group(self._host, session.state):
             self._pool.on_accepted(group)
         elif not has_answer:
@@ -527,11 +527,6 @@ class PooledUpstream(Upstream):
         self._dialed_s = now_s()
         await super()._handshake(outage, deadline)
         self._is_checked, self._knows_writes, self._is_spoiled = True, True, False
-        # If the node is older than 0.9.0, never share this connection. When CLIENT KILL closes a
-        # shared connection, the proxy must close the clients too. But such an old node can't tell
-        # the proxy why it has closed a connection.
-        if self._greeting is None and self._keep_reason is None and not self.is_spare:
-            self._keep(KeepReason.OTHER_COMMAND)
 
     async def _say_hello(
         self, outage: Outage, deadline: Deadline, settings: Sequence[bytes]

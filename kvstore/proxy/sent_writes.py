@@ -24,7 +24,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvstore.failover.clock import now_s
-from kvstore.failover.commands import NON_WRITING, REPEATABLE, STATEFUL, Request, parse_names
+from kvstore.failover.commands import NON_WRITING, REPEATABLE, STATEFUL, Request
 from kvstore.failover.connection_state import ConnectionState
 from kvstore.failover.session import Session, is_lasting_write
 from kvstore.proxy.pool_rules import predict_state
@@ -36,13 +36,6 @@ from kvstore.proxy.shared import Shared
 PIPELINE_WRITES_MAX: Final = 65_536
 BURST_S_MAX: Final = 1.0
 _REFUSED: Final = -1  # the position of a refused write, which no fence can cancel
-# The commands that only read. For EXEC, that depends on the commands of its transaction.
-_READS: Final = REPEATABLE | parse_names(
-    """
-    EXEC GETS SUBSTR DIGEST LCS BITFIELD_RO OBJECT SORT_RO PFCOUNT ZINTERCARD
-    HTTL HPTTL HEXPIRETIME HPEXPIRETIME GEORADIUS_RO GEORADIUSBYMEMBER_RO
-    """
-)
 
 
 class SentWrites:
@@ -124,7 +117,7 @@ def _only_reads(state: ConnectionState, batch: deque[Request]) -> bool:
     names = {name for name, _ in batch}
     if b"EXEC" in names:
         names.update(name for name, _ in state.transaction)
-    return names <= _READS
+    return names - {b"EXEC"} <= REPEATABLE
 
 
 def _find_writes(state: ConnectionState, batch: deque[Request]) -> Iterator[tuple[int, int]]:

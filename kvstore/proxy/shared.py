@@ -172,10 +172,6 @@ class TaskProber:
         await connection.connect(timeout_s)
         return connection
 
-    async def log_in(self, connection: NodeSocket) -> None:
-        for request in self._shared.borrowed_login():
-            await connection.ask(request, self.silence_s)
-
     async def sleep(self, duration_s: float) -> None:
         await asyncio.sleep(duration_s)
 

@@ -30,9 +30,10 @@ import redis
 from redis import exceptions
 
 from kvstore.failover.clock import now_s, ran_late
-from kvstore.failover.commands import READ, REPEATABLE, STREAMING, Request, unpack
+from kvstore.failover.commands import REPEATABLE, STREAMING, Request, unpack
 from kvstore.failover.connection import FailoverConnection
 from kvstore.failover.errors import (
+    UPGRADE_STEP,
     ConnectTimeoutError,
     DeadlineError,
     GaveUpError,
@@ -136,7 +137,7 @@ class RedisPyConnection(FailoverConnection):
         self._callbacks: list[Any] = []
         options = {name: value for name, value in options.items() if name not in OWN_OPTIONS}
         make_probe = partial(self._probe_class, **login, protocol=2)
-        self._prober = ThreadProber(make_probe, session, failover)
+        self._prober = ThreadProber(make_probe, failover)
         super().__init__(cluster, session, failover, host=host, port=port, **options)
         self._plain_timeouts_s = self.socket_timeout, self.socket_connect_timeout
         self._first_wait_s = min(failover.first_wait_s, self._reply_timeout_s or math.inf)
@@ -603,17 +604,15 @@ class RedisPyConnection(FailoverConnection):
         # address.
         if self._node not in cluster.given:
             raise LinkError(f"{self._node} has no sessions: {refusal}")
-        # The server may be plain Redis, or an old version of our witness (a node without data).
-        # Both refuse ONCE HELLO. Tell them apart by a read, which raises an error at a witness.
-        await self._ask(READ, deadline)
         outage.has_logged_in = True
         needs_session = session.is_in_write or session.state.watches or session.state.transaction
         if needs_session or (cluster.has_sessions and not outage.has_tried_all):
             raise LinkError(f"{self._node} has no sessions: {refusal}")
         if not cluster.has_warned:
             text = (
-                f"{self._node} is plain Redis or a cluster that is not fully upgraded, so writes"
-                f" are not exactly once, and the client behaves like redis-py ({refusal})"
+                f"{self._node} is plain Redis, so writes are not exactly once, and the client"
+                f" behaves like redis-py ({refusal}). If it is a KV Store node, it is too old:"
+                f" {UPGRADE_STEP}"
             )
             warnings.warn(text, NotExactlyOnceWarning, stacklevel=1)
             cluster.has_warned = True

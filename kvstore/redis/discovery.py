@@ -9,7 +9,6 @@ from __future__ import annotations
 import _thread
 import os
 import threading
-import warnings
 import weakref
 from collections.abc import Callable
 from functools import partial
@@ -46,16 +45,8 @@ class RefreshedCluster(DiscoveringCluster):
         self.connections: weakref.WeakSet[object] = weakref.WeakSet()
         self.refreshers: dict[int, _RefresherThread] = {}  # the running thread, by process id
         self.has_connected = False
-        self._has_warned_of_version = False
 
     def on_connect(self, node: KnownNode, reply: Any) -> KnownNode:
-        if isinstance(reply, Exception) and not self._has_warned_of_version:
-            self._has_warned_of_version = True
-            text = (
-                f"discover=True learns no nodes from {node} until it is upgraded to 0.8.0:"
-                f" name all nodes in the URL ({reply})"
-            )
-            warnings.warn(text, RuntimeWarning, stacklevel=1)
         self.has_connected = True
         self.start_refresher()
         return super().on_connect(node, reply)

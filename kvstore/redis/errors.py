@@ -34,4 +34,4 @@ class NoNodeTimeoutError(NoNodeError, exceptions.TimeoutError):
 
 
 class NotExactlyOnceWarning(RuntimeWarning):
-    """The server is plain Redis or an older cluster, so the client behaves like redis-py."""
+    """The server is plain Redis, so the client behaves like redis-py."""

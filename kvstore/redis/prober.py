@@ -17,7 +17,6 @@ from typing import Any
 from kvstore.failover.errors import LinkError, RefusedError
 from kvstore.failover.link import FailoverOptions
 from kvstore.failover.nodes import KnownNode
-from kvstore.failover.session import Session
 from kvstore.redis.blocking import complete
 from kvstore.redis.failures import failure_of
 
@@ -41,17 +40,13 @@ def _as_link_errors() -> Iterator[None]:
 class _Probe:
     """A connection that the failure detector uses to check whether a node is alive.
 
-    It skips redis-py's handshake, and logs in only when ``log_in`` is called.
+    It skips redis-py's handshake, because a probe needs no login.
     """
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
-        self._log_in = connection.redis_connect_func or type(connection).on_connect
         connection.redis_connect_func = lambda each: each._parser.on_connect(each)
         connection.connect()
-
-    def log_in(self) -> None:
-        self._log_in(self._connection)
 
     def write(self, data: bytes) -> None:
         with suppress(OSError):  # the next read reports the failure
@@ -67,12 +62,10 @@ class _Probe:
 
 
 class ThreadProber:
-    """Runs the detector in a thread, with the TLS options and the login of one connection."""
+    """Runs the detector in a thread, with the TLS options of one connection."""
 
-    def __init__(
-        self, make_connection: Callable[..., Any], session: Session, options: FailoverOptions
-    ) -> None:
-        self._make_connection, self._session = make_connection, session
+    def __init__(self, make_connection: Callable[..., Any], options: FailoverOptions) -> None:
+        self._make_connection = make_connection
         self.silence_s, self.is_adaptive = options.silence_s, options.is_adaptive
 
     def start(self, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -88,15 +81,6 @@ class ThreadProber:
         timeouts = {"socket_timeout": timeout_s, "socket_connect_timeout": each_s}
         with _as_link_errors():
             return _Probe(self._make_connection(host=node.host, port=node.port, **timeouts))
-
-    async def log_in(self, connection: _Probe) -> None:
-        logins = self._session.state.logins
-        if not logins:
-            with _as_link_errors():
-                connection.log_in()
-        for request in logins:
-            connection.write(request)
-            await connection.read(self.silence_s)
 
     async def sleep(self, duration_s: float) -> None:
         threading.Event().wait(duration_s)  # a mock of ``time.sleep`` would make the detector spin

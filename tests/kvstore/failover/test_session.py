@@ -10,7 +10,7 @@ from kvstore.commands import registry
 from kvstore.failover import commands
 from kvstore.failover import session as sessions
 from kvstore.failover.commands import pack, parse_request, unpack
-from kvstore.failover.errors import LinkError, RefusedError, ReplyError, UnresumableError
+from kvstore.failover.errors import RefusedError, ReplyError, UnresumableError
 from kvstore.failover.nodes import KnownCluster, KnownNode
 from kvstore.failover.session import PENDING, Session
 
@@ -262,21 +262,6 @@ def test_read_in_readonly_mode_does_not_wait_for_an_earlier_timed_out_write():
     session.submit([request("GET n")])
 
     assert sent(session.next_batch()) == [b"GET"]
-
-
-def test_client_resends_multi_after_reconnecting_to_an_older_node():
-    session = session_with("MULTI")
-    session.next_batch()
-    session.on_reply(b"OK")
-    session._cluster.abandoned[1] = 2
-    session.submit([request("INCR n")])
-    session.next_batch()
-
-    with pytest.raises(LinkError):
-        session.on_reply(ReplyError("ERR unknown subcommand 'FENCE'"))
-
-    assert [sent(batch) for batch, _ in session.transaction_batches()] == [[b"BATCH", b"MULTI"]]
-    assert sent(session.next_batch()) == [b"BATCH", b"INCR"]
 
 
 def test_request_to_cancel_a_write_is_resent_after_a_temporary_refusal():

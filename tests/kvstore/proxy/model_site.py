@@ -130,7 +130,6 @@ class _Connection(asyncio.Protocol):
             len(each) // 2 - 1 for each in requests if each[1] == b"FENCE"
         )
         self.is_session |= requests[0] == [b"ONCE", b"HELLO"] and len(requests) > 1
-        needs_majority = has_write or requests[0][1:3] == [b"PROBE", b"READ"]
 
         def execute() -> float:
             self._owed -= 1
@@ -140,7 +139,7 @@ class _Connection(asyncio.Protocol):
             return node.site.request_s if has_write else COMMAND_S * len(requests)
 
         self._owed += 1
-        node.add(node.requests if needs_majority else node.commands, execute)
+        node.add(node.requests if has_write else node.commands, execute)
 
     def _reply(self, request: list[bytes]) -> bytes:
         node = self._node
@@ -154,13 +153,8 @@ class _Connection(asyncio.Protocol):
                 return b"$%d\r\n%b\r\n" % (len(self._token), self._token)
             case [b"ONCE", b"NODES"]:
                 return pack(b"cluster")
-            case [b"ONCE", b"PROBE", b"STATE", *_] if node.site.has_older_nodes:
-                return b"-ERR syntax error\r\n"
-            case [b"ONCE", b"PROBE", mode, *tokens]:
-                items = [
-                    *map(self._report, tokens),
-                    *[b"+%b\r\n" % node.state] * (mode == b"STATE"),
-                ]
+            case [b"ONCE", b"PROBE", b"STATE", *tokens]:
+                items = [*map(self._report, tokens), b"+%b\r\n" % node.state]
                 return b"*%d\r\n%b" % (len(items), b"".join(items))
         return b"" if request[1] == b"BATCH" else b"+OK\r\n"
 
@@ -221,9 +215,9 @@ class Application:
 class Site:
     """Three model nodes and their proxies. The site is also the proxies' ``Connector``."""
 
-    def __init__(self, processes: int, connections: int, *, has_older_nodes: bool = False) -> None:
+    def __init__(self, processes: int, connections: int) -> None:
         self.nodes = {name: ModelNode(self, name) for name in "abc"}
-        self.has_older_nodes, self.has_primary, self.request_s = has_older_nodes, True, REQUEST_S
+        self.has_primary, self.request_s = True, REQUEST_S
         self.connection_count = self.fenced_count = 0
         self.waits_s: list[float] = []
         self.errors: list[bytes] = []

@@ -5,13 +5,14 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
-from contextlib import closing
 
 import pytest
+from redis import RedisError
 
+from kvstore.failover.errors import UPGRADE_STEP
+from kvstore.redis import Redis
 from kvstore.testing import Cluster
 from tests.kvstore.proxy.application import CLOSED, Application, packed
-from tests.kvstore.redis_client.proxy import Proxy as FaultyLink
 from tests.raft.support.certificates import make_certificates
 from tests.support.processes.cluster import ANSWER_S, STEADY_TIMERS, eventually
 from tests.support.processes.cluster import Cluster as ProgramCluster
@@ -241,22 +242,14 @@ def test_proxy_passes_on_the_maxclients_refusal_of_a_node(node, start_proxy, con
 
 
 @pytest.mark.proof
-def test_pool_gives_each_client_its_own_connection_to_an_older_server(tmp_path):
-    with (
-        ProgramCluster(server_script=older_program(tmp_path, "0.8.0"), nodes=1) as older,
-        ProxyProcess([f"127.0.0.1:{older.address('node1').port}"], "--pool") as proxy,
-        Application(proxy.port) as first,
-        Application(proxy.port) as second,
-    ):
-        assert [app.ask("INCR n") for app in (first, first, second, first)] == [1, 2, 3, 4]
-
-
-@pytest.mark.proof
-def test_proxy_does_not_duplicate_writes_on_an_older_server(tmp_path):
-    with ProgramCluster(server_script=older_program(tmp_path, "0.8.0"), nodes=1) as older:
-        link = FaultyLink(older.address("node1").port)
-        with closing(link), ProxyProcess([link.address]) as proxy, Application(proxy.port) as app:
-            link.lose_reply(b"INCR")
-
-            assert app.ask_all("INCR n", "INCR n") == [1, 2]
-            eventually(lambda: proxy.get("/readyz")[0] == 200, "it is ready")
+@pytest.mark.parametrize("version", ["0.8.0", "0.9.0"])
+def test_proxy_and_client_refuse_a_node_below_level_11_and_name_the_step(tmp_path, version):
+    with ProgramCluster(server_script=older_program(tmp_path, version), nodes=1) as older:
+        address = f"127.0.0.1:{older.address('node1').port}"
+        with ProxyProcess([address]) as proxy, Application(proxy.port) as app:
+            assert UPGRADE_STEP in app.ask("INCR n")
+        with (
+            Redis.from_url(f"redis://{address}") as r,
+            pytest.raises(RedisError, match=UPGRADE_STEP),
+        ):
+            r.incr("n")

@@ -99,11 +99,10 @@ def test_overload_alone_causes_no_proxy_failover(processes):
     simulate(story)
 
 
-@pytest.mark.parametrize("has_older_nodes", [False, True])
 @pytest.mark.parametrize("fault", ["freeze", "cut off"])
-def test_proxy_switches_to_another_node_when_its_node_stops_responding(fault, has_older_nodes):
+def test_proxy_switches_to_another_node_when_its_node_stops_responding(fault):
     async def story():
-        site = Site(1, 10, has_older_nodes=has_older_nodes)
+        site = Site(1, 10)
         await site.start()
 
         site.fail("a", fault)

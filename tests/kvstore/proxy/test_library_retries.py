@@ -205,6 +205,17 @@ def test_only_an_equal_write_of_the_same_login_and_database_is_refused(site) -> 
 
 
 @simulated
+def test_read_in_an_abandoned_pipeline_is_not_refused(site) -> None:
+    reads = [("PFCOUNT", "h"), ("ZINTERCARD", 1, "z")]
+    with site.connect() as client, pytest.raises(TimeoutError):
+        client.pipeline([INCR, *reads, ("WAIT", 9, 0)])
+
+    *counts, write = site.connect().pipeline([*reads, INCR])
+
+    assert (counts, write.code) == ([0, 0], "UNKNOWN")
+
+
+@simulated
 def test_refusal_that_the_client_does_not_read_is_due_again(site) -> None:
     site.abandon(INCR)
     with site.connect() as client, pytest.raises(TimeoutError):

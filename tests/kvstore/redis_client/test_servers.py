@@ -4,22 +4,16 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
-import sys
 import warnings
-from contextlib import suppress
 
 import pytest
 import redis
 
-from kvstore.manager.ports import find_free_ports
 from kvstore.redis import NotExactlyOnceWarning, Redis, UnreachableError
 from kvstore.testing import Cluster
 from tests.compatibility.redis_replies.servers import redis_server
 from tests.raft.support.certificates import make_certificates
-from tests.raft.support.waits import eventually
 from tests.support.processes.cluster import STEADY_TIMERS
-from tests.support.processes.older_server import older_program
 
 pytestmark = pytest.mark.cluster
 
@@ -148,29 +142,12 @@ def test_tls_hostname_is_verified_for_each_node_separately(connect, cluster, tls
 # ---- Servers without sessions ----
 
 
-@pytest.fixture(scope="module", params=["redis", "0.6.0"])
-def plain_port(request, tmp_path_factory):
-    directory = tmp_path_factory.mktemp("plain")
-    if request.param == "redis":
-        if not shutil.which("redis-server"):
-            pytest.skip("redis-server is not installed")
-        with redis_server(directory) as (_, port):
-            yield port
-        return
-    (port,) = find_free_ports(1)
-    flags = "--primary", f"--port={port}", f"--data-dir={directory / 'data'}"
-    command = [sys.executable, older_program(directory, request.param), *flags]
-
-    def serves():
-        with suppress(redis.RedisError), redis.Redis.from_url(f"redis://127.0.0.1:{port}") as r:
-            return r.set("ready", 1)
-
-    with subprocess.Popen(command, stderr=subprocess.DEVNULL) as server:
-        try:
-            eventually(serves, "the older server serves")
-            yield port
-        finally:
-            server.kill()
+@pytest.fixture(scope="module")
+def plain_port(tmp_path_factory):
+    if not shutil.which("redis-server"):
+        pytest.skip("redis-server is not installed")
+    with redis_server(tmp_path_factory.mktemp("plain")) as (_, port):
+        yield port
 
 
 @pytest.fixture(scope="module")
