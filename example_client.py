@@ -450,15 +450,12 @@ def _run(client: KVStoreClient, options: argparse.Namespace, command: Sequence[s
             return run_command(client, argv, options.node, is_raw=is_raw)
         else:
             lines = None if sys.stdin.isatty() else lines_from_file(sys.stdin)
-            is_legacy_script = lines is not None and options.demo == "interactive"
             # Don't use ``say`` here: it would escape the color codes in the output. ``interact``
             # escapes the replies itself, before it colors them.
             output = partial(print, flush=True)
-            has_succeeded = interact(
-                client, lines, output, node=options.node, is_legacy_script=is_legacy_script
-            )
+            has_succeeded = interact(client, lines, output, node=options.node)
             # A person at the prompt has seen the errors, but a script may see only the status.
-            if not (has_succeeded or lines is None or is_legacy_script):
+            if not (has_succeeded or lines is None):
                 return 1
     return 0
 

@@ -213,7 +213,6 @@ def _serve(settings: Settings, environ: Mapping[str, str]) -> int:
     # that the kernel delivers to another thread does not wake the main thread.
     signal.pthread_sigmask(signal.SIG_BLOCK, (*STOP_SIGNALS, *OTHER_SIGNALS))
     log_output.configure_logging(settings)
-    # The manager reads this line: see ``kvstore/manager/last_start.py``.
     log.info(
         "starting version=%s python=%s pid=%d", PROGRAM.version, sys.version.split()[0], os.getpid()
     )

@@ -30,7 +30,7 @@ from kvstore.protocol.resp import ReplyParser, encode_request
 Args = Sequence[str]
 
 INCREMENT: Final = "return redis.call('INCR', KEYS[1])"
-TIMEOUT_S: Final = 60.0  # old versions need seconds for a pipeline
+TIMEOUT_S: Final = 60.0  # a slow checkout needs seconds for a pipeline
 READ: Final = "return redis.call('GET', KEYS[1])"
 _SET: Final = ("SET", "plain", "1")
 _TRANSACTION: Final = (("MULTI",), _SET, ("EXEC",))
@@ -75,7 +75,7 @@ def measure(clusters: Sequence[KVCluster], rounds: int) -> Mapping[str, Sequence
                 for node, port in (("the primary", first), ("a secondary", other))
             }
         )
-        for client in clients[-1].values():  # 0.5.0 keeps scripts at the node that got them
+        for client in clients[-1].values():
             time_pipeline(client, [_SET, *(("SCRIPT", "LOAD", code) for code in (INCREMENT, READ))])
     times: dict[str, list[list[float]]] = {}
     for number in range(rounds):

@@ -103,7 +103,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B left for its log"
           description: "Writes are refused when there is no room. Delete old backups, or enlarge the volume."
-  # The problems that nodes of 0.9.0 or later report. Every node reports the whole list.
+  # The problems that the nodes report. Every node reports the whole list.
   - name: kv-store-problems
     rules:
       - alert: RequestsAreRefused

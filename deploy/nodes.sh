@@ -16,6 +16,7 @@ Usage: nodes.sh COMMAND ARGUMENTS
   upgrade COMMIT HOST...
       Check the settings on all nodes with the new code. Then stop one node at a
       time, replace its code, and start it. An older COMMIT rolls an upgrade back.
+      If all nodes are stopped, replace the code on all, and start them together.
   restore FILE HOST...
       Stop the nodes, move their data to /var/lib/kv-store.before-*, and start
       them as a new cluster with the data of this backup. Name all full nodes.
@@ -77,6 +78,23 @@ need_same_roles() {  # HOST...
 need_commit() {
     git -C "$CLONE" cat-file -e "$1:./kv_store_server.py" 2>/dev/null ||
         fail "$CLONE has no commit $1 of KV Store. Run this script from a git clone that has it."
+}
+
+need_supported_version() {  # HOST...
+    local status endpoints
+    printf -v endpoints "%s:$PORT," "$@"
+    status=$(kv-cluster status --json --endpoints "${endpoints%,}" 2>/dev/null) || true
+    ! grep -q '"version": "0\.[0-9]\.' <<<"$status" ||
+        fail "nothing was changed, because a version before 0.10.0 runs, and can't serve beside this release." \
+            "Run 'systemctl stop kv-store' on all nodes, and repeat this command with all of them."
+}
+
+is_any_running() {  # HOST...
+    local host
+    for host; do
+        run_on "$host" "systemctl is-active --quiet kv-store" && return
+    done
+    return 1
 }
 
 need_spare_node() {  # HOST
@@ -248,6 +266,7 @@ upgrade() {  # COMMIT HOST...
     shift
     need_program kv-cluster
     need_commit "$commit"
+    need_supported_version "$@"
     need_spare_node "$1"
     for host; do
         stage_code "$host" "$commit" && prepare_code "$host" ||
@@ -256,6 +275,10 @@ upgrade() {  # COMMIT HOST...
             fail "$commit refuses the settings of $host, so no node was restarted. Correct them first." \
                 "The packages of its requirements.txt are already installed there."
     done
+    if (($# > 1)) && ! is_any_running "$@"; then
+        upgrade_stopped_nodes "$commit" "$@"
+        return
+    fi
     for host; do
         # A running node starts its script worker and its backups from its files, so it stops before they change.
         stop_node "$host"
@@ -265,6 +288,23 @@ upgrade() {  # COMMIT HOST...
         start_node "$host"
         echo "$host runs $commit."
     done
+}
+
+upgrade_stopped_nodes() {  # COMMIT HOST...
+    # No node is ready before a majority runs, so all of them start before the first wait.
+    local commit=$1
+    shift
+    for host; do
+        switch_code "$host" || fail "could not install $commit on $host, so no node was started. Repeat this command."
+    done
+    for host; do
+        run_on "$host" "systemctl start kv-store" || fail "could not start the node on $host."
+    done
+    for host; do
+        wait_for "$host" || fail "the cluster is not healthy after its start. Read 'journalctl -u kv-store' on $host."
+        echo "$host runs $commit."
+    done
+    need_dependencies "$1"
 }
 
 restore() {  # EXTRA_SETTING FILE HOST...

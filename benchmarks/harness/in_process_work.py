@@ -3,7 +3,7 @@
     PYTHONPATH=CHECKOUT python -P benchmarks/harness/in_process_work.py OPERATION...
 
 It runs with the code of either checkout. So it imports nothing of ``benchmarks``, and uses only
-interfaces that 0.8.0 has too. Each operation calls getppid(2) three times, as a mark for callgrind
+interfaces that both have. Each operation calls getppid(2) three times, as a mark for callgrind
 and strace: the count between the last two marks, less that between the first two, is the cost of
 COUNT operations.
 """

@@ -3,7 +3,7 @@
     python -P instrumented_node.py CLOCK COUNTS PYTHON [OPTION...] kv_store_server.py [FLAG...]
 
 CLOCK and COUNTS are files with two doubles each: see ``stopped_clock.py``. The node has the code of
-the checkout with that script, so this uses only interfaces that 0.8.0 has too.
+the checkout with that script, so this uses only interfaces that the last release has too.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ fullnameOverride: ""  # NAME is this
 # The number of nodes: 3 tolerate one failure, and 5 two.
 size: 3
 
-# Version 0.9.0 or later. No registry has it: build it, and load or push it.
+# Version 0.10.0 or later. No registry has it: build it, and load or push it.
 image: kv-store
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []

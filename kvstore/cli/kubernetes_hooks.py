@@ -42,7 +42,7 @@ from typing import Final
 from kvstore.client.login import Login, parse_endpoints
 from kvstore.client.terminal_output import escape_unencodable_output, print_error, print_text
 from kvstore.errors import KVError
-from kvstore.health.cluster_checks import ClusterStatus, able_voters
+from kvstore.health.cluster_checks import ClusterStatus, able_voters, describe_unsupported
 from kvstore.manager.deadline import Deadline
 from kvstore.manager.node_client import use_login
 from kvstore.manager.pod_cluster import PodCluster, dns_failure, has_no_cluster
@@ -180,12 +180,15 @@ def shrink(
     """Remove the members whose pod ordinal is ``size`` or more.
 
     First wait until the members that stay are ready, and raise ManagerError if they don't become
-    ready. If there is nothing to remove, wait only if ``needs_all`` is set.
+    ready. If there is nothing to remove, wait only if ``needs_all`` is set. An upgrade sets it,
+    and is also refused if the nodes are too old.
     """
     status = cluster.status()
     if has_no_cluster(status):
         report(_NO_CLUSTER)
         return
+    if needs_all:
+        check_versions(status, stateful_set)
     # If the cluster has no primary, a Helm rollback may be the repair, and should go ahead at once.
     # But a rollback may also shrink the cluster, and removing members needs a primary. So a
     # rollback waits for one only if there are more than ``size`` voters, or their number is
@@ -212,6 +215,16 @@ def shrink(
             if cluster.await_ready(()).member(name):
                 raise
         cluster.await_ready(staying)
+
+
+def check_versions(status: ClusterStatus, stateful_set: str) -> None:
+    """Raise ManagerError if the running nodes are too old for a rolling upgrade."""
+    if unsupported := status.unsupported_nodes:
+        raise ManagerError(
+            f"nothing was changed, because {describe_unsupported(unsupported)}. Stop all nodes with "
+            f"kubectl scale statefulset {stateful_set} --replicas=0, wait until their pods are "
+            "gone, and repeat the upgrade"
+        )
 
 
 def _refusal(status: ClusterStatus, stateful_set: str, error: ManagerError) -> str:

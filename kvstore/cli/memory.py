@@ -80,7 +80,7 @@ def _overview_lines(report: Document) -> Iterator[str]:
         machine = format_bytes(report["machine_bytes"])
         yield f"{report['node_id']} uses {used}. It has no --max-memory; its machine has {machine}."
     data, resident = format_bytes(report["data_bytes"]), format_bytes(report["resident_bytes"])
-    if room_bytes := report.get("max_data_bytes"):  # Nodes before 0.15.0 do not report it.
+    if room_bytes := report.get("max_data_bytes"):  # Nodes of level 11 do not report it.
         yield (
             f"The data takes {data} of the {format_bytes(room_bytes)} that are for data "
             f"({_percent(report['data_bytes'], room_bytes)}). The rest of the limit is reserved "
@@ -95,7 +95,7 @@ def _overview_lines(report: Document) -> Iterator[str]:
         f"Hit rate: {hit_rate if lookups_count else 'no lookups yet'}."
     )
     if report["uncounted_nodes"]:
-        yield f"Not counted, as down or too old: {', '.join(report['uncounted_nodes'])}."
+        yield f"Not counted, as down: {', '.join(report['uncounted_nodes'])}."
 
 
 def _coverage_text(report: Document) -> str:

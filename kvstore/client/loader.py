@@ -40,7 +40,7 @@ from kvstore.data.rdb import rdb_file_reader
 from kvstore.data.rdb.file_format import MAGIC, has_rdb_magic
 from kvstore.data.rdb.serialization import RdbError, RdbValue
 from kvstore.errors import BadRequestError, KVError
-from kvstore.protocol.arguments import DATABASES, printable
+from kvstore.protocol.arguments import printable
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.protocol.replies import Reply
 from kvstore.system.private_files import open_to_append
@@ -102,8 +102,8 @@ class LoadPosition:
 
 
 def database_count(status: Mapping[str, object]) -> int:
-    """Return the number of databases in a STATUS reply, or the default if an old node omits it."""
-    return int(str(status.get("databases", DATABASES)))
+    """Return the number of databases in a STATUS reply."""
+    return int(str(status["databases"]))
 
 
 def load(

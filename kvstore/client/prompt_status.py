@@ -11,7 +11,7 @@ from kvstore.text.units import format_bytes, format_duration
 
 
 def format_status(status: Mapping[str, Any]) -> str:
-    """Format the main fields of STATUS. Fields that an older node does not send are omitted."""
+    """Format the main fields of STATUS. Fields that the node does not send are omitted."""
     primary, memory_bytes = status["primary"], status.get("memory_bytes")
     rows = [
         ("health", status.get("headline") or status.get("trouble")),

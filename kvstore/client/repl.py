@@ -86,7 +86,6 @@ def interact(
     output: Printer = print,
     *,
     node: Address | None = None,
-    is_legacy_script: bool = False,
 ) -> bool:
     """Run the prompt: execute each line and show its reply or error, until QUIT or the last line.
 
@@ -94,14 +93,10 @@ def interact(
 
     If ``lines`` is None, they are read from the terminal. Commands about one node, such as INFO, go
     to ``node``, or to the primary if it is None.
-
-    Set ``is_legacy_script`` for input that is piped into ``kv-client --demo interactive``. Hashes
-    are then printed as flat lists. SUBSCRIBE is refused, because it would never end.
     """
     # The commands whose replies are shown as "name: value" lines. With piped input, only HGETALL is
-    # shown that way, because existing scripts expect flat lists. With ``is_legacy_script``, no
-    # command is.
-    paired = _MAP_COMMANDS if lines is None else () if is_legacy_script else (b"HGETALL",)
+    # shown that way, because scripts expect flat lists.
+    paired = _MAP_COMMANDS if lines is None else (b"HGETALL",)
     on_terminal = lines is None and sys.stdout.isatty()
     with ExitStack() as clients_to_close:
         session = _PromptState(client, node, clients_to_close)
@@ -122,8 +117,8 @@ def interact(
                 case ["HELP", *tokens]:
                     topic = tokens[0] if tokens else None
                     output(escaped(help_text(topic, on_terminal=on_terminal)))
-                case [name, *_] if name in ENDLESS_COMMANDS and not (
-                    is_legacy_script or session.transaction.handles(argv)
+                case [name, *_] if name in ENDLESS_COMMANDS and not session.transaction.handles(
+                    argv
                 ):
                     _show_messages(session, argv, output)
                 case _:

@@ -5,8 +5,8 @@ write increments and that is the same on all nodes.
 
 Rule 1: each change is delivered once and in order, across failovers and node restarts. After a lost
 connection, the stream resumes on another node from the last revision received.
-Rule 2: a node may refuse, because it has not kept the changes since that revision or is too old to
-support FOLLOW. The caller gets an error only if no other node can serve the watch.
+Rule 2: a node may refuse, because it has not kept the changes since that revision. The caller
+gets an error only if no other node can serve the watch.
 Rule 3: the primary is the busiest node, so it is tried last.
 
 Each watch has its own connection, and starts no thread.

@@ -23,14 +23,16 @@ from kvstore.health.problems import (
     Problem,
     beside_a_majority,
     headline,
+    is_unsupported_version,
     listed,
     merge,
     tolerance_text,
     version_problems,
 )
-from kvstore.health.reports import MemberReport, NodeReport, observed_problems
+from kvstore.health.reports import MemberReport, NodeReport
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from kvstore.text import manual_links
+from kvstore.version import OLDEST_PEER, VERSION
 
 _NO_MAJORITY: Final = "no majority of the voters follows a primary"
 _NO_PRIMARY: Final = "no primary is elected"
@@ -162,6 +164,11 @@ class ClusterStatus:
         return [name for name in unjoined if name in missed] if self.has_lost_majority else []
 
     @property
+    def unsupported_nodes(self) -> list[str]:
+        """The names of the nodes that answer, and are too old to serve beside this release."""
+        return [n.node_id for n in self.nodes if n.version and is_unsupported_version(n.version)]
+
+    @property
     def stranded_reason(self) -> str:
         """A sentence that says why the cluster is stranded, and what to do; "" if it is not.
 
@@ -172,7 +179,7 @@ class ClusterStatus:
             (node, each)
             for node in self.nodes
             if node.cluster_id and not self.primary
-            for each in observed_problems(node)
+            for each in node.own_problems
             if each.code == Code.STRANDED
         )
         observer, problem = next(reports, (None, None))
@@ -300,7 +307,7 @@ def outage(status: ClusterStatus) -> Problem:
 def _bootstrap_problem(status: ClusterStatus) -> Problem | None:
     """Return the problem if the nodes have not yet created or restored their cluster; else None."""
     if status.awaits_bootstrap:
-        own = (each for node in status.nodes for each in observed_problems(node))
+        own = (each for node in status.nodes for each in node.own_problems)
         if loading := next((each for each in own if each.code == Code.CATCHING_UP), None):
             return Problem.of(Code.CATCHING_UP, f"{loading.nodes[0]} is loading Redis' data")
         if holders := [node.node_id for node in status.nodes if node.has_uncounted_data]:
@@ -333,7 +340,7 @@ def able_voters(status: ClusterStatus) -> frozenset[str]:
     return status.following - {
         name
         for node in status.nodes
-        for each in observed_problems(node)
+        for each in node.own_problems
         for name in each.nodes
         # CATCHING_UP disqualifies a voter only if another node reports it, which means that the
         # voter lacks entries. A voter that reports it about itself may just be slow to apply
@@ -384,6 +391,11 @@ def _reports(status: ClusterStatus, committed: int) -> Iterator[tuple[str, Itera
         for name in status.empty_nodes
     ]
     found += version_problems({n.node_id: n.version for n in status.nodes if n.version})
+    if unsupported := status.unsupported_nodes:
+        text = (
+            f"{describe_unsupported(unsupported)}. Stop all nodes, and start them with this release"
+        )
+        found.append(Problem.of(Code.OTHER, text, *unsupported))
     is_lost = False
     if not status.healthy:
         cause = outage(status)
@@ -396,7 +408,7 @@ def _reports(status: ClusterStatus, committed: int) -> Iterator[tuple[str, Itera
             node.node_id,
             (
                 each if is_lost else beside_a_majority(each)
-                for each in observed_problems(node)
+                for each in node.own_problems
                 if each.key in keys or not _is_judged_by_tool(each, node)
             ),
         )
@@ -405,6 +417,14 @@ def _reports(status: ClusterStatus, committed: int) -> Iterator[tuple[str, Itera
     for node in members:
         others = (each.dependencies for each in members)
         yield node.node_id, dependency_problems(node.node_id, node.dependencies, others)
+
+
+def describe_unsupported(node_ids: Sequence[str]) -> str:
+    """Return a clause that says why these nodes rule out a rolling upgrade."""
+    return (
+        f"a version before {OLDEST_PEER.version} runs on {listed(node_ids)}, and can't serve "
+        f"beside {VERSION}"
+    )
 
 
 def _is_judged_by_tool(problem: Problem, observer: NodeReport) -> bool:
@@ -447,7 +467,7 @@ def _unready_nodes(
     # Usually the primary has not reached every voter yet, which is reported as CATCHING_UP. A full
     # disk has the same effect. Waiting does not cure a full disk, so that case is not reported as
     # CATCHING_UP.
-    is_full = any(p.code in _DISK_SPACE for n in rows for p in observed_problems(n))
+    is_full = any(p.code in _DISK_SPACE for n in rows for p in n.own_problems)
     is_short = status.failures_tolerated < (status.voters - 1) // 2
     if is_short and not found and node_ids is None and not is_full:
         names = sorted(status.following - able_voters(status)) or [status.primary]
@@ -583,7 +603,7 @@ def _hears(observer: NodeReport, node: NodeReport, nodes: Sequence[NodeReport]) 
     are_secondaries = node.node_id != observer.primary and observer.role != "PRIMARY"
     if are_secondaries and (node.overloaded or any(each.role == "PRIMARY" for each in nodes)):
         return False
-    missed = (each for each in observed_problems(observer) if each.code == Code.NODE_DOWN)
+    missed = (each for each in observer.own_problems if each.code == Code.NODE_DOWN)
     return all(node.node_id not in each.nodes for each in missed)
 
 

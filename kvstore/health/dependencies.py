@@ -2,7 +2,7 @@
 
 Rule 1: packages are optional, so a missing one is a problem only if another node has it, or if the
 cluster uses it. A cluster that does without Lua altogether is healthy.
-Rule 2: a node of an older version reports no dependencies, and nothing is concluded from that.
+Rule 2: a node of level 11 may report no dependencies, and nothing is concluded from that.
 
 ``kvstore/watchdog/dependency_checks.py`` finds out what a node has.
 """
@@ -42,5 +42,5 @@ def dependency_problems(
 
 
 def parse_dependencies(value: object) -> Dependencies:
-    """Read the field ``dependencies`` of a reply to STATUS, which older nodes leave out."""
+    """Read the field ``dependencies`` of a reply to STATUS, which level 11 may leave out."""
     return {str(name): str(text) for name, text in value.items()} if isinstance(value, dict) else {}

@@ -129,8 +129,6 @@ def raft_problems(status: NodeStatus) -> Iterator[Problem]:
     for kind, text, node_id in status.alarms:
         code = Code[kind.name]
         if kind is AlarmKind.NOT_SERVING and status.is_stranded:
-            # Keep the link to the manual in the text. ``kv-cluster`` before version 0.9.0 looks for
-            # that link to recognize this problem.
             code, text = Code.STRANDED, f"{text}. See {manual_links.STRANDED}"
         elif kind is AlarmKind.NOT_SERVING and 0 < 2 * reached <= status.voters:
             code = Code.NO_MAJORITY

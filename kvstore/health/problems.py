@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from kvstore.health.codes import OUTAGES, Code, Severity
 from kvstore.text.progress_reports import pluralize
+from kvstore.version import OLDEST_PEER
 
 _CURES: Final[Mapping[str, str]] = {code: code.cure for code in Code}
 # Matches OpenSSL's message for a certificate that has expired or is not valid yet. No client
@@ -180,9 +181,18 @@ def tolerance_text(well: int, voters: int, failures_tolerated: int) -> str:
     return f"{nodes} {verb} {pluralize(failures_tolerated, 'failure')}"
 
 
+def _parse_version(text: str) -> list[int]:
+    return [*map(int, re.findall(r"\d{1,9}", text))]
+
+
+def is_unsupported_version(version: str) -> bool:
+    """Whether a node of this version is too old to serve beside this release."""
+    return _parse_version(version) < _parse_version(OLDEST_PEER.version)
+
+
 def version_problems(versions: Mapping[str, str]) -> Iterator[Problem]:
     """Yield a problem if the nodes, given by name, run different versions."""
-    found = sorted({*versions.values()}, key=lambda text: [*map(int, re.findall(r"\d{1,9}", text))])
+    found = sorted({*versions.values()}, key=_parse_version)
     if len(found) > 1:
         names = sorted(versions)
         each = (f"{one} on {', '.join(n for n in names if versions[n] == one)}" for one in found)

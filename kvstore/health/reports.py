@@ -9,12 +9,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from kvstore.health.codes import Code
 from kvstore.health.dependencies import Dependencies, parse_dependencies
 from kvstore.health.long_steps import StepProgress, parse_progress
 from kvstore.health.problems import Problem, from_json
 from kvstore.settings.address import Address
-from kvstore.text import manual_links
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +53,7 @@ class NodeReport:
     version: str | None = None  # the node's software version
     level: int | None = None  # the cluster level: the feature level that all members support
     knows_primary: bool = True  # whether the node knows a primary; false just after its start
-    # Whether the node serves requests. Version 0.1.0 does not report this, and counts as serving.
-    serving: bool = True
+    serving: bool = True  # whether the node serves requests
     # The earliest Unix time to which this node's backups and archived log can restore.
     restorable_since_ms: int | None = None
     # The settings that CONFIG SET has changed for the whole cluster.
@@ -67,7 +64,7 @@ class NodeReport:
     overloaded: bool = False
     primary: str | None = None  # the name of the primary, according to this node
     voters: int | None = None  # the number of voters, according to this node
-    # Why the node is not ready, as ``/readyz`` reports it. Versions before 0.7.0 do not send this.
+    # Why the node is not ready, as ``/readyz`` reports it.
     unready_reason: str | None = None
     disk: str | None = None  # "ok", "slow" or "stuck"
     # The members that this node can't reach, each with the reason.
@@ -75,8 +72,8 @@ class NodeReport:
     backup_every_seconds: int | None = None  # None if the node has no scheduled backups
     backup_age_seconds: int | None = None  # the age of the last good backup that the node knows of
     loading: float | None = None  # the share of its saved keys that a starting node has loaded
-    # The problems that this node itself observes. Versions before 0.9.0 do not send them.
-    own_problems: tuple[Problem, ...] | None = None
+    # The problems that this node itself observes.
+    own_problems: tuple[Problem, ...] = ()
     # Why the node's host name did not resolve, or None if it did. "unknown name" means that DNS has
     # no such name. "fails" means that DNS itself did not work.
     dns: str | None = None
@@ -95,7 +92,7 @@ class NodeReport:
     has_uncounted_data: bool = False
     # The node's progress in a lengthy task, such as loading a snapshot, as it reports it.
     progress: StepProgress | None = None
-    # What the node needs of its machine, and whether it has that. Versions before 0.14.0 don't say.
+    # What the node needs of its machine, and whether it has that. Level 11 may leave it out.
     dependencies: Dependencies = field(default_factory=dict)
 
     @property
@@ -123,7 +120,7 @@ class NodeReport:
                 raise ValueError(f"its STATUS has no number {name!r}")
             return value
 
-        def integer_or_none(name: str) -> int | None:  # older versions lack some fields
+        def integer_or_none(name: str) -> int | None:
             value = status.get(name)
             return value if isinstance(value, int) else None
 
@@ -176,7 +173,7 @@ class NodeReport:
             dependencies=parse_dependencies(status.get("dependencies")),
             backup_every_seconds=backup.get("every_seconds"),
             backup_age_seconds=backup.get("age_seconds"),
-            own_problems=from_json(status["own_problems"]) if "own_problems" in status else None,
+            own_problems=from_json(status.get("own_problems")),
         )
 
 
@@ -204,17 +201,3 @@ class MemberReport:
     @property
     def address(self) -> Address:
         return Address(self.host, self.port)
-
-
-def observed_problems(node: NodeReport) -> tuple[Problem, ...]:
-    """Return the problems that a node reports.
-
-    A node before version 0.9.0 sends only the text ``trouble``, which is turned into one problem.
-    """
-    if node.own_problems is not None or not node.trouble:
-        return node.own_problems or ()
-    if manual_links.STRANDED_SECTION in node.trouble:
-        why = node.trouble.partition(manual_links.STRANDED_SECTION)[0].rpartition(". See ")[0]
-        return (Problem.of(Code.STRANDED, why, node.node_id),)
-    code = Code.TWO_CLUSTERS if manual_links.SPLIT_BRAIN_SECTION in node.trouble else Code.OTHER
-    return (Problem.of(code, node.trouble, node.node_id),)

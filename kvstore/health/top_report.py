@@ -2,7 +2,7 @@
 
 Unless a field says otherwise, it covers the whole cluster during the last ``window_s`` seconds.
 Keys, arguments and names are text, in which each byte that is not valid UTF-8 becomes a lone
-surrogate (PEP 383). Nodes before version 0.9.0 do not send the fields that are ``NotRequired``.
+surrogate (PEP 383).
 """
 
 from __future__ import annotations

@@ -27,8 +27,8 @@ from kvstore.access.users import User, default_user, parse_stored_user
 from kvstore.client import KVStoreClient
 from kvstore.client.login import Login
 from kvstore.commands.registry import lookup
-from kvstore.errors import ForbiddenError, KVError, NotYetKnownError
-from kvstore.health.cluster_checks import ClusterStatus
+from kvstore.errors import ForbiddenError, KVError
+from kvstore.health.cluster_checks import ClusterStatus, describe_unsupported
 from kvstore.health.reports import NodeReport
 from kvstore.manager.node_client import query_node
 from kvstore.protocol.arguments import decode_arg, encode_arg
@@ -38,11 +38,9 @@ from kvstore.text.progress_reports import ManagerError, Report, pluralize
 
 REPAIR_TIMEOUT_S: Final = 20.0  # for each ACL SETUSER, which may have to wait for an election
 _NOT_DELETED: Final = "If you have removed lines, their users were NOT deleted:"
+# Nodes of level 11 do not record which file a user came from. An import can meet them during a
+# rolling upgrade, or after a rollback.
 _TOO_OLD_TO_DELETE: Final = f"{_NOT_DELETED} that needs nodes of version 0.15.0. Send ACL DELUSER."
-
-
-class RepairUnsupportedError(ManagerError):
-    """All serving nodes are too old to accept the cluster secret as a login for setting users."""
 
 
 # ---- The manager's own login ---------------------------------------------------------------------
@@ -119,7 +117,7 @@ def import_users(path: Path, client: KVStoreClient, own_name: str, report: Repor
     ``own_name``, the user that ``client`` is logged in as, is set last, so an interrupted import
     can be repeated with the same login. Raises ManagerError or KVError.
     """
-    lines = _read_for_import(path, cast(int, client.status().get("level", 1)))
+    lines = _read_for_import(path)
     before = _users_of(client)
     if not has_administrator((before | {line.user.name: line.user for line in lines}).values()):
         raise ManagerError(f"{path}: {NO_ADMINISTRATOR}\nNo user was changed.")
@@ -189,7 +187,7 @@ def revoke_unlisted_by_secret(file: ImportedFile, status: ClusterStatus, report:
             raise ManagerError(
                 f"can't delete the users removed from {file.path}: {error}"
             ) from error
-        if "commands" not in reply:  # An older node lists the commands that it knows.
+        if "commands" not in reply:  # A node of level 11 lists the commands that it knows.
             for note in _describe_revoked(*cast(list[list[str]], reply["value"])):
                 report(note)
             return
@@ -221,41 +219,30 @@ def repair_users(path: Path, status: ClusterStatus, report: Report) -> None:
 
     Call ``use_cluster_secret`` first. The cluster must have a primary. Raises ManagerError.
     """
-    assert status.primary is not None
-    lines = _read_for_import(path, status.node(status.primary).level or 1)
-    nodes = _list_serving_nodes(status)
+    if unsupported := status.unsupported_nodes:
+        raise ManagerError(
+            f"no user was changed, because {describe_unsupported(unsupported)}. Stop all nodes, and "
+            "start them with this release"
+        )
+    lines = _read_for_import(path)
+    node = _list_serving_nodes(status)[0]
     for done, line in enumerate(lines):
         command = f"ACL SETUSER {line.user.name} reset {b' '.join(_rules(line)).decode()}"
         try:
-            # A node that is too old to set users this way replies with a list of the commands that
-            # it knows. Try the next node then: during an upgrade, a secondary may be newer than the
-            # primary.
-            while "commands" in query_node(nodes[0].address, command, REPAIR_TIMEOUT_S):
-                if not (nodes := nodes[1:]):
-                    raise RepairUnsupportedError(
-                        "a repair needs version 0.10.0 or later: upgrade one node"
-                    )
+            query_node(node.address, command, REPAIR_TIMEOUT_S)
         except (OSError, ValueError) as error:
             raise _interrupted(path, line, error, done, len(lines)) from error
     report(
-        f"{pluralize(len(lines), 'user')} set with the cluster secret; {nodes[0].node_id} has logged it."
+        f"{pluralize(len(lines), 'user')} set with the cluster secret; {node.node_id} has logged it."
     )
 
 
-def _read_for_import(path: Path, level: int) -> list[AclLine]:
-    """Read the users of an ACL file.
-
-    Raises ManagerError if the file is invalid, or if a user needs a newer feature than the
-    cluster's compatibility ``level`` allows.
-    """
+def _read_for_import(path: Path) -> list[AclLine]:
+    """Read the users of an ACL file. Raises ManagerError if the file is invalid."""
     try:
-        lines = read_acl_file(path)
+        return read_acl_file(path)
     except AclFileError as error:
         raise ManagerError(f"{error}\nNo user was changed.") from None
-    if late := next((line for line in lines if line.user.level > level), None):
-        why = NotYetKnownError.at(level, late.user.level)
-        raise ManagerError(f"{path}: line {late.number}: {why}\nNo user was changed.")
-    return lines
 
 
 def _rules(line: AclLine) -> list[bytes]:

@@ -47,7 +47,7 @@ from raft.storage.disk import create_owner_only_file, sync, sync_directory
 IDLE_TIMEOUT_S: Final = 60.0
 # Before a node sends a backup, it copies its state to a local file. Give up if that copy makes no
 # progress for this long, although the node still answers STATUS. The limit is generous because the
-# copy may wait for a compaction, and older nodes don't report progress.
+# copy may wait for a compaction, and a node of level 11 may not report progress.
 COPY_STALLED_S: Final = 1800.0
 COPY_POLL_S: Final = 2.0
 COPY_BYTES: Final = 1024**2

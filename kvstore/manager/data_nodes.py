@@ -8,9 +8,10 @@ from typing import Any
 from kvstore.client.pool import NodeConnection
 from kvstore.commands.registry import full_command_name
 from kvstore.errors import ForbiddenError, KVError
+from kvstore.health.cluster_checks import describe_unsupported
 from kvstore.health.codes import Code
 from kvstore.health.node_checks import ALL_PAUSED
-from kvstore.health.reports import NodeReport, observed_problems
+from kvstore.health.reports import NodeReport
 from kvstore.manager.node_client import current_login
 from kvstore.manager.remote_cluster import COMMAND_TIMEOUT_S, ClusterOperator
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
@@ -35,7 +36,7 @@ class DataNodes:
 
     def check_not_paused(self) -> None:
         """Raise ManagerError if CLIENT PAUSE ALL is in effect, because a command would block."""
-        for each in (found for node in self._nodes for found in observed_problems(node)):
+        for each in (found for node in self._nodes for found in node.own_problems):
             if each.code == Code.PAUSED and each.text.startswith(ALL_PAUSED):
                 raise ManagerError(f"{each.text}. Try again then, or send CLIENT UNPAUSE")
 
@@ -72,6 +73,10 @@ class DataNodes:
 def _answering_nodes(operator: ClusterOperator) -> list[NodeReport]:
     """Return the data nodes that answer, the primary first. Raises ManagerError if none does."""
     status = operator.status()
+    if unsupported := status.unsupported_nodes:
+        raise ManagerError(
+            f"{describe_unsupported(unsupported)}. Stop all nodes, and start them with this release"
+        )
     if nodes := [node for node in status.live_data_nodes if node.role and node.cluster_id]:
         return sorted(nodes, key=lambda node: (node.role != "PRIMARY", not node.serving))
     if locked := next((node for node in status.nodes if node.locked and node.problem), None):

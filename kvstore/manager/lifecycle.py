@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from kvstore.health.cluster_checks import ClusterStatus
+from kvstore.health.cluster_checks import ClusterStatus, describe_unsupported
 from kvstore.health.long_steps import Step, StepProgress
 from kvstore.manager.deadline import Deadline
 from kvstore.manager.local_node_registry import LocalNode, LocalNodes
@@ -79,6 +79,7 @@ class NodeLifecycle:
         if not missing:
             self._confirm_running(deadline, report, progress)
             return
+        self._check_versions()
         # If there is no cluster.json yet, any running nodes were started by hand. This start
         # creates that file, and its flags will apply to those nodes too. So their settings must be
         # known as well.
@@ -291,6 +292,7 @@ class NodeLifecycle:
             report(NOT_RUNNING)
             self.start(report, progress)
             return
+        self._check_versions()
         check_data_will_be_served(self.local)
         self.local.check_flags(may_change=True)
         self.local.adopt()
@@ -414,13 +416,24 @@ class NodeLifecycle:
         if status.healthy and node.node_id == status.primary:
             self.operator.hand_over_before_leaving(status, report, progress)
 
+    def _check_versions(self) -> None:
+        """Raise ManagerError if a node of this release could not serve beside the running ones."""
+        is_running = any(map(self.processes.find, self.local.nodes))
+        if is_running and (unsupported := self.inspect().unsupported_nodes):
+            raise ManagerError(
+                f"nothing was changed, because {describe_unsupported(unsupported)}. Stop all nodes, "
+                f"and start them with this release: {self.local.command('stop')}, then "
+                f"{self.local.command('start')}"
+            )
+
     def _check_may_rejoin(self, node: LocalNode) -> None:
         """Raise ManagerError if the node can't be started again as a member of its cluster.
 
-        There are three such cases. Its settings are not known. Or its data on disk is another
-        cluster's, or --in-memory would ignore that data. Or it has no data, and no other node runs
-        here that it could join.
+        There are four such cases. The running nodes are too old. Or its settings are not known. Or
+        its data on disk is another cluster's, or --in-memory would ignore that data. Or it has no
+        data, and no other node runs here that it could join.
         """
+        self._check_versions()
         self.local.check_settings_known([node])
         check_data_will_be_served(self.local)
         others_run = any(self.processes.find(other) for other in self.local.nodes if other != node)

@@ -481,7 +481,7 @@ class LocalNodes:
                     self.data_dir.rmdir()
 
     def _make_files_private(self) -> None:
-        """Close the records and logs that an older version has left readable for all users."""
+        """Close the records and logs that nodes and tools of level 11 leave readable for all users."""
         old_records = self.data_dir.glob(f"before-restore-*/{RECORD_NAME}")
         for path in (self.record_path, *old_records, *(node.log for node in self.nodes)):
             make_private(path)
@@ -645,7 +645,7 @@ class LocalNodes:
         that was started by hand.
         """
         start = self._find_last_start(node.node_id)
-        if start.is_unrecorded and not start.is_known:
+        if not start.is_known:
             return True
         if (last := start.flags) is None or SHARED in last:
             return self.record is None
@@ -779,10 +779,7 @@ class LocalNodes:
         return self._with_own_flags(node, settings)
 
     def _find_last_start(self, node_id: str) -> LastStart:
-        directory, pid_file, log = (
-            self.data_dir / f"{node_id}{end}" for end in ("", ".pid", ".log")
-        )
-        return find_last_start(directory, pid_file, log, self._recorded_args)
+        return find_last_start(self.data_dir / node_id, self.data_dir / f"{node_id}.pid")
 
     def _find_start_to_repeat(self, node: LocalNode) -> LastStart:
         """Return the flags to reuse for this node, as a ``LastStart``.
@@ -817,7 +814,7 @@ class LocalNodes:
                 "it runs with flags that its version has not recorded. To confirm them: "
                 f"`{self.command('restart')} -- {flags}`"
             )
-        if not start.is_known and (unconfirmed or (start.is_unrecorded and is_unstated)):
+        if not start.is_known and (unconfirmed or is_unstated):
             example = f"{self.command('start')} -- {flags}".rstrip()
             return (
                 "an older version has run it last, which may not have recorded them. Give all the "
@@ -841,7 +838,7 @@ class LocalNodes:
         node = replace(
             node,
             dropped_flags=self._find_dropped_flags(last, own),
-            has_unknown_start=start.is_unrecorded and not start.is_known,
+            has_unknown_start=not start.is_known,
         )
         obstacle = self._explain_doubt(start, own)
         if unknown := [flag_name(flag) for flag in own if is_unknown(flag)]:

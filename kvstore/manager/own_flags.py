@@ -54,7 +54,7 @@ def inherit_start(others: Iterable[LastStart]) -> LastStart:
         for name, flag in (nodes[0] if nodes else {}).items()
         if name not in _NOT_INHERITED and all(name in node for node in nodes)
     ]
-    is_known = all(each.is_known for each in starts if each.flags or each.is_unrecorded)
+    is_known = all(each.is_known for each in starts)
     return LastStart(flags, is_known, any(each.is_unrecorded for each in starts))
 
 

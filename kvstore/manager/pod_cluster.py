@@ -1,8 +1,8 @@
 """``PodCluster``: the cluster as the Helm chart's hooks see it, through Kubernetes' DNS.
 
 Rule 1: the hooks prefer to authenticate with the cluster secret, so that changing an ACL user can't
-lock them out. The secret works only on the peer port. If that port is blocked, as by the
-NetworkPolicy of chart 0.9.0, they use the password.
+lock them out. The secret works only on the peer port. If a NetworkPolicy blocks that port, they use
+the password.
 
 Rule 2: if DNS says that a pod's name is unknown, the pod does not exist. If DNS itself fails, the
 pod may exist.
@@ -24,7 +24,7 @@ from typing import Final
 from kvstore.access.acl_file import ImportedFile, read_acl_file
 from kvstore.health.cluster_checks import ClusterStatus
 from kvstore.health.reports import NodeReport
-from kvstore.manager.acl_users import RepairUnsupportedError, revoke_unlisted_by_secret
+from kvstore.manager.acl_users import revoke_unlisted_by_secret
 from kvstore.manager.deadline import Deadline
 from kvstore.manager.node_client import query_node, use_cluster_secret
 from kvstore.manager.remote_cluster import ClusterOperator
@@ -152,15 +152,11 @@ class PodCluster(ClusterOperator):
         """Import an ACL file once the cluster serves. Raises ManagerError or KVError."""
         self.await_ready(())
         if self._uses_secret:
-            # Prefer to authenticate with the cluster secret. Nodes of version 0.9.0 don't accept it
-            # for setting users. If all nodes are that old, log in with the password, and import the
-            # ACL file.
-            with suppress(RepairUnsupportedError):
-                self.repair_users(path, report)
-                file = ImportedFile.summarize(path, (line.user for line in read_acl_file(path)))
-                revoke_unlisted_by_secret(file, self.require_primary(), report)
-                return
-        self.import_from_redis(str(path), report)
+            self.repair_users(path, report)
+            file = ImportedFile.summarize(path, (line.user for line in read_acl_file(path)))
+            revoke_unlisted_by_secret(file, self.require_primary(), report)
+        else:
+            self.import_from_redis(str(path), report)
 
     def delete_users(self, path: Path, report: Report) -> None:
         """Delete all users that came from the ACL file ``path``, which the release no longer has.

@@ -269,7 +269,7 @@ class NodeProcesses:
                     # rolling restart, the flags for the next start may name another password.
                     use_login(login_for(_settings_of(*process.cmdline()[2:])), node.local_address)
                 elif Login.from_environment() == Login() and (
-                    last := find_last_start(node.directory, node.pid_file, node.log).flags
+                    last := find_last_start(node.directory, node.pid_file).flags
                 ):
                     settings = usable_settings([*node.flags, *last], {})
                     use_login(login_for(settings), node.local_address)

@@ -1,6 +1,6 @@
 """``error_kind``: classifies an error by its text, where the error code is not specific enough.
 
-Many errors share the code ERR or NOAUTH, and old nodes will never send a more specific one. Callers
+Many errors share the code ERR or NOAUTH, and released nodes will never send a more specific one. Callers
 test the ``ErrorKind``, so only this module depends on the wording. Released clients match the same
 wording, so the server must not change it.
 

@@ -27,7 +27,7 @@ PROBE_TOKENS_MAX: Final = 10_000
 
 # The longest key that a new write may use. KEYS holds the GIL while it matches its pattern against
 # one key, so a huge key would stall all threads. Entries that are already in the log are not
-# checked, because older versions allowed longer keys.
+# checked, because old logs may have longer keys.
 KEY_BYTES_MAX: Final = 64 * 1024
 # Channel names are limited because each message's channel is matched against every subscribed
 # pattern.

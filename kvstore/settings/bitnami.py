@@ -6,8 +6,7 @@ between two places for the data: Bitnami's volume, and our image's own data dire
 Rule 1: as in Bitnami's images, the variables are ignored if a redis.conf is mounted, and the
 command line overrides both.
 
-Rule 2: a node that already has its data in our image's own directory keeps using it. Versions
-before 0.10.0 always put it there.
+Rule 2: a node that already has its data in our image's own directory keeps using it.
 
 Rule 3: a node never starts empty in one of the two directories while the other has data.
 
@@ -137,9 +136,9 @@ def translate(environ: Mapping[str, str], own_dir: Path, *, has_file: bool) -> B
 def _applies_after_upgrade(directive: Directive, warnings: list[str]) -> bool:
     """Return whether to apply one of Bitnami's directives to a node that already has data.
 
-    Older versions ignore Bitnami's files, so an upgraded node may have lines there that would now
-    keep it from starting. An unsupported ``loadmodule``, ``replicaof``, ``cluster-enabled`` or
-    ``rename-command`` is therefore skipped with a warning. ``dir`` is skipped so that the node
+    The data may come from a node that ignored Bitnami's files, so they may have lines that would
+    keep this one from starting. An unsupported ``loadmodule``, ``replicaof``, ``cluster-enabled``
+    or ``rename-command`` is therefore skipped with a warning. ``dir`` is skipped so that the node
     keeps its data. All other lines are applied.
     """
     if directive.name in ("loadmodule", "replicaof", "cluster-enabled", "rename-command"):

@@ -187,7 +187,7 @@ commandlog-large-reply-max-len
 
 # The directives that this server can't honor. Each maps to (pattern, explanation). A value that
 # matches the pattern is harmless, and is ignored. Any other value gets a warning with the
-# explanation. An error would break upgrades, because version 0.9.0 accepts these values.
+# explanation. An error would keep a node from starting with a redis.conf that works for Redis.
 NOT_HONORED: Final = {
     name: (harmless, instead)
     for names, harmless, instead in (

@@ -8,8 +8,7 @@ data directory of its own. The code calls that directory a *store*. It is chosen
 - Any other node uses ``DIR/kv-stores/NAME.d/``. If this directory exists, it is always used.
 
 Each data directory records its node's ``dbfilename`` setting, in a file that is also called
-``dbfilename``. Directories from version 0.9.0 and earlier lack that file, and belong to the first
-node that starts on them.
+``dbfilename``. A directory without that file belongs to the first node that starts on it.
 
 To change a node's ``dbfilename`` and keep its data, stop the node, delete that file, and start the
 node with the new name. If the data directory is in ``kv-stores``, rename the directory too.
@@ -91,7 +90,7 @@ def saves_in_data_dir(store: Path) -> bool:
     """Return whether SAVE writes into the data directory ``store`` when no ``dir`` is set.
 
     Normally SAVE then writes into the working directory, as Redis does. The exceptions are data
-    directories from version 0.9.0 or earlier, and those created without a Redis configuration.
+    directories that record no ``dbfilename``, and those created without a Redis configuration.
     """
     is_unclaimed = os.path.exists(store / IDENTITY_NAME) and _owner(store) is None
     return is_unclaimed or os.path.exists(store / KEEPS_DUMP_FILE)

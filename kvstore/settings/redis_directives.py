@@ -3,9 +3,8 @@
 ``TABLE`` has the handler for each directive. The list in the user manual is generated from it.
 
 Rule 1: a directive is either honored, or refused with an error that names its line and says what to
-do. It is ignored as "not needed" only if nothing outside the process could notice. For
-compatibility, a directive that an earlier release accepted is not refused. If it can't be honored,
-it gets a warning.
+do. It is ignored as "not needed" only if nothing outside the process could notice. Some
+directives that can't be honored get only a warning, because a node works well without them.
 
 Rule 2: as in Redis, the last of repeated directives wins, except for those that accumulate, such as
 ``save``.
@@ -194,8 +193,7 @@ def _not_honored(result: Translation, directive: Directive) -> None:
 def _or_warning(handler: Handler) -> Handler:
     """Wrap a handler so that an invalid value gives a warning instead of an error.
 
-    The older version 0.9.0 accepted any value for these directives. A node must still start after
-    an upgrade from that version.
+    A node works well without these directives, so they don't keep it from starting.
     """
 
     def handle(result: Translation, directive: Directive) -> None:
@@ -252,8 +250,7 @@ def _bind(result: Translation, directive: Directive) -> None:
     # a leading dash means that the node starts even if it can't listen on that address.
     #
     # Add a dash to each loopback address, and to all addresses if ``host`` is 0.0.0.0. The machine
-    # may lack such an address (::1, for example). Version 0.9.0 starts anyway, so an upgraded node
-    # must too.
+    # may lack such an address (::1, for example). That should not keep the node from starting.
     result.more_hosts = tuple(
         each
         if each in needed and host != "0.0.0.0" and not LOOPBACK_HOST.fullmatch(each)
@@ -320,8 +317,8 @@ def _save(result: Translation, directive: Directive) -> None:
 def _daemonize(result: Translation, directive: Directive) -> None:
     """Handle ``daemonize yes``. It is honored on the command line, but not in a file.
 
-    Version 0.9.0 ignores it in a file. Existing containers and services may rely on that, and would
-    break if the node suddenly went into the background.
+    A container or a service may use a redis.conf that has this line, and would break if the node
+    went into the background.
     """
     if YES_OR_NO(_bytes(directive)) == "no":
         return

@@ -51,9 +51,7 @@ def troubleshooting(section: str) -> str:
     return _link("TROUBLESHOOTING", section)
 
 
-# The titles of the TROUBLESHOOTING sections that health and slowness reports refer to. Don't rename
-# the first two. Nodes before 0.9.0 report problems only as free text (the field ``trouble``), and
-# kv-cluster searches that text for these titles.
+# The titles of the TROUBLESHOOTING sections that health and slowness reports refer to.
 STRANDED_SECTION: Final = "Two of three are not enough"
 SPLIT_BRAIN_SECTION: Final = "Split brain: two clusters"
 DEAD_NODE_SECTION: Final = "A node is dead"

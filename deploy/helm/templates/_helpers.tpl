@@ -1,6 +1,6 @@
 {{/*
-"helm upgrade --reuse-values" keeps the defaults of the chart that was installed. So each value that 0.9.0
-lacked may be missing, and its default is here, not in values.yaml.
+"helm upgrade --reuse-values" keeps the defaults of the chart that was installed. So a value that an
+earlier chart lacked may be missing, and its default is here, not in values.yaml.
 */}}
 
 {{/* The name of the StatefulSet, from which all other names and the selector derive. See ADR 61. */}}

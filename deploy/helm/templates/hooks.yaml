@@ -5,7 +5,7 @@ the new size while they still run. users sets the users, because --acl-file only
 Argo CD runs before-upgrade before its first sync too. So the jobs need no object of the release, and
 get none of the extra variables, volumes and containers, which may.
 
-The image may be of 0.9.0, whose hooks refuse unknown flags, and lack set-users.
+The image may be of level 11, whose hooks refuse unknown flags. So variables carry any further options.
 */}}
 {{- $name := include "kv.name" . }}
 {{- $hooks := .Values.hooks | default dict }}
@@ -15,13 +15,8 @@ The image may be of 0.9.0, whose hooks refuse unknown flags, and lack set-users.
   (list "before-upgrade" "pre-upgrade" (list "python" "-m" "kvstore.cli.kubernetes_hooks" "before-upgrade" $size))
   (list "before-rollback" "pre-rollback" (list "python" "-m" "kvstore.cli.kubernetes_hooks" "before-rollback" $size))
 }}
-{{- $setUsers := `import os, sys
-from kvstore.cli import kubernetes_hooks as hooks
-if not hasattr(hooks, "PodCluster"):
-    os.execlp("kv-cluster", "kv-cluster", "import", sys.argv[1])
-sys.exit(hooks.main(["set-users", sys.argv[1]]))` }}
 {{- if $users }}
-{{- $jobs = append $jobs (list "users" "post-install,post-upgrade,post-rollback" (list "python" "-c" $setUsers "/etc/kv-users/users.acl")) }}
+{{- $jobs = append $jobs (list "users" "post-install,post-upgrade,post-rollback" (list "python" "-m" "kvstore.cli.kubernetes_hooks" "set-users" "/etc/kv-users/users.acl")) }}
 {{- end }}
 {{- range $job := $jobs }}
 {{- $isUsers := eq (first $job) "users" }}

@@ -6,7 +6,8 @@
 {{- $accepted := list $password }}
 {{- /*
 Only the revision that changes the password accepts the old one too. The expiry is a point in time, so
-a rollback to this revision does not extend it. Nodes before 0.15.0 need the line without an expiry.
+a rollback to this revision does not extend it. Nodes of level 11 need the line without an expiry, because
+an upgrade may change the password while they still run.
 */}}
 {{- if and $oldPassword (ne $password $oldPassword) }}
 {{- $expiry := dateInZone "2006-01-02T15:04:05Z" (now | dateModify "24h") "UTC" }}

@@ -29,7 +29,7 @@ CONNECT_S: Final = 1.0
 # primary, the others elect a new one in the meantime.
 IDLE_TIMEOUT_S: Final = 5.0
 LARGE_VALUE_IDLE_TIMEOUT_S: Final = 60.0
-# A node of an older version sorts all its keys before it returns the first page of a scan. It sorts
+# A node of level 11 may sort all its keys before it returns the first page of a scan. It sorts
 # about a million keys a second, or a tenth of that under load.
 FIRST_PAGE_IDLE_TIMEOUT_S: Final = 600.0
 # Fetch the changed keys this often, so that no node has to remember many of them.

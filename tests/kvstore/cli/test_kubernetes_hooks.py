@@ -246,6 +246,16 @@ def test_helm_upgrade_is_refused_while_a_node_that_must_stay_is_down(monkeypatch
         hooks.shrink(cluster, "kv", size, silent, needs_all=needs_all)
 
 
+def test_helm_upgrade_is_refused_while_nodes_below_level_11_run(monkeypatch):
+    status = status_of(3, [0, 1, 2])
+    old = tuple(replace(node, version="0.9.0") for node in status.nodes)
+    cluster = ClusterOperator(timeout_s=-1)
+    monkeypatch.setattr(cluster, "status", lambda: replace(status, nodes=old))
+
+    with pytest.raises(ManagerError, match=r"nothing was changed.*statefulset kv --replicas=0"):
+        hooks.shrink(cluster, "kv", 3, silent, needs_all=True)
+
+
 def test_helm_rollback_may_not_remove_members_while_the_cluster_has_no_primary(monkeypatch):
     cluster = ClusterOperator(timeout_s=-1)
     monkeypatch.setattr(cluster, "status", lambda: status_of(5, has_primary=False))

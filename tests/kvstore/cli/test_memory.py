@@ -108,5 +108,5 @@ def test_memory_report_says_that_an_older_node_needs_an_upgrade(
         status, text = run(capsys, address)
 
     assert status == 1
-    assert "node1 runs version 0.7.0, and needs an upgrade" in text
+    assert "a version before 0.10.0 runs on node1" in text
     assert "no node with data answers" in run(capsys, address)[1]

@@ -262,7 +262,6 @@ def test_client_error_suggests_that_an_incompatible_server_may_be_plain_redis() 
 
 
 def test_client_leaves_permanent_learners_out_of_its_list_of_nodes() -> None:
-    """Older nodes do not report which members are permanent learners."""
     members = [{"host": "10.0.0.1", "port": 6379, "voter": True}]
     members += [{"host": "10.0.0.2", "port": 6379, "voter": False}]
     members += [{"host": "10.0.0.9", "port": 6379, "voter": False, "stays_learner": True}]

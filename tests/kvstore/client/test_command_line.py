@@ -181,18 +181,13 @@ def test_cli_exits_with_status_4_if_the_outcome_of_a_command_is_unknown(
     assert "may have been done" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(
-    ("arguments", "shown"),
-    [([], '"name": "Ada"\n'), (["--demo=interactive"], '1) "name"\n2) "Ada"\n')],
-)
-def test_kv_client_prints_hgetall_as_pairs_except_in_legacy_mode(
-    kv, monkeypatch, capsys, arguments, shown
-):
+@pytest.mark.parametrize("arguments", [[], ["--demo=interactive"]])
+def test_kv_client_prints_hgetall_as_pairs(kv, monkeypatch, capsys, arguments):
     kv.execute("HSET", "user", "name", "Ada")
     monkeypatch.setattr("sys.stdin", io.StringIO("HGETALL user\n"))
 
     assert main(arguments) == 0
-    assert capsys.readouterr().out.startswith(shown)
+    assert capsys.readouterr().out.startswith('"name": "Ada"\n')
 
 
 @pytest.mark.parametrize(

@@ -273,5 +273,5 @@ def test_request_to_cancel_a_write_is_resent_after_a_temporary_refusal():
 
     assert session.resume() == b""
     assert sent(session.next_batch()) == [b"FENCE"]
-    assert session.on_reply(ReplyError("ERR unknown subcommand 'FENCE'")) is PENDING
+    assert session.on_reply(b"OK 0") is PENDING
     assert sent(session.next_batch()) == [b"BATCH", b"INCR"]

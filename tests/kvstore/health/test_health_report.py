@@ -73,10 +73,7 @@ def test_node_status_maps_to_the_expected_problem_code(facts, code):
         ),
     ],
 )
-@pytest.mark.parametrize("has_codes", [True, False], ids=["today", "before 0.9.0"])
-def test_status_advises_starting_a_node_only_if_it_is_not_already_running(
-    role, cluster_id, advice, has_codes
-):
+def test_status_advises_starting_a_node_only_if_it_is_not_already_running(role, cluster_id, advice):
     lack = "node2 lacks writes that the witness no longer has in its log"
     trouble = f"{lack}: start node1. See {manual_links.STRANDED}"
     nodes = (
@@ -88,7 +85,7 @@ def test_status_advises_starting_a_node_only_if_it_is_not_already_running(
             cluster_id="c",
             trouble=trouble,
             unreachable={"node1": "refused"},
-            own_problems=(Problem.of(Code.STRANDED, trouble, "node2"),) if has_codes else None,
+            own_problems=(Problem.of(Code.STRANDED, trouble, "node2"),),
         ),
     )
 

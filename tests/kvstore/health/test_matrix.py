@@ -45,6 +45,7 @@ from raft.storage.disk import RecoverableDiskError
 from raft.transport.tls import Certificates
 from tests.kvstore.health.stage import Stage, cure_command, printed, provokes
 from tests.raft.support.certificates import make_certificates
+from tests.raft.support.released import LAST_RELEASE
 from tests.support.browser import CHROMIUM, Browser
 from tests.support.in_process.local_cluster import Client, Node, local_cluster
 from tests.support.processes.cluster import SHORT_TIMERS, Cluster
@@ -598,8 +599,7 @@ def test_every_monitoring_tool_reports_a_lost_majority(start):
 @provokes(Code.OLD_VERSION)
 @pytest.mark.cluster
 def test_status_names_members_that_run_an_older_version(tmp_path):
-    """Nodes of version 0.8.0 exchange no health reports, and don't record who paused the clients."""
-    with Cluster(*SHORT_TIMERS, server_script=older_program(tmp_path, "0.8.0")) as cluster:
+    with Cluster(*SHORT_TIMERS, server_script=older_program(tmp_path, LAST_RELEASE)) as cluster:
         cluster.run_program(SERVER_SCRIPT)
         cluster.kill("node3")
         cluster.heal()
@@ -613,8 +613,7 @@ def test_status_names_members_that_run_an_older_version(tmp_path):
             assert codes("STATUS") & codes("TOP") >= {Code.PAUSED, Code.OLD_VERSION}
         shown = printed(render_status(cluster.manager.health(), 200))
 
-    assert "Different versions run: 0.8.0 on node1, node2; " in shown
-    assert "UTC, by CLIENT PAUSE." in shown
+    assert f"Different versions run: {LAST_RELEASE} on node1, node2; " in shown
 
 
 @pytest.mark.cluster
@@ -695,13 +694,12 @@ def test_health_check_reports_a_node_that_does_not_know_it_was_removed(start):
 @provokes(Code.OTHER)
 @pytest.mark.exhaustive
 @pytest.mark.cluster
-def test_health_check_shows_the_free_text_warnings_of_older_nodes(tmp_path):
-    flags = *SHORT_TIMERS, "--preferred-primary=node9"
-    with Cluster(*flags, server_script=older_program(tmp_path, "0.8.0")) as cluster:
+def test_health_check_names_nodes_below_level_11(tmp_path):
+    with Cluster(*SHORT_TIMERS, server_script=older_program(tmp_path, "0.8.0")) as cluster:
         [problem] = cluster.manager.health().problems
 
     assert (problem.code, len(problem.nodes)) == (Code.OTHER, 3)
-    assert "node9 is no member" in problem.text
+    assert "Stop all nodes" in problem.text
 
 
 def test_healthy_cluster_under_load_reports_no_problems(start):

@@ -297,7 +297,7 @@ def test_single_node_cluster_is_reported_as_healthy(tmp_path):
 
 
 def test_cli_hides_outdated_advice_that_an_older_node_sends():
-    """Version 0.9.0 sends its own advice with each problem."""
+    """A node sends its own advice with each problem."""
     [sent] = to_json([Problem.of(Code.NODE_DOWN, "node3 does not answer node1", "node3")])
 
     [problem] = from_json([sent | {"cure": "Start it; if it hangs, kill it first."}])

@@ -158,6 +158,15 @@ class FakeNode(socketserver.ThreadingTCPServer):
         leads = shared["primary"] == self.member_id and is_led(shared)
         mine = shared["members"].get(self.member_id, {})
         role = "PRIMARY" if leads else "SECONDARY" if mine.get("voter") else "LEARNER"
+        full_disk = {
+            "code": "OTHER",
+            "severity": "warning",
+            "nodes": [self.settings.node_id],
+            "text": "the disk is full",
+            "cure": "",
+            "section": "",
+            "since": None,
+        }
         return {
             "status": "OK",
             "node_id": self.settings.node_id,
@@ -169,7 +178,7 @@ class FakeNode(socketserver.ThreadingTCPServer):
             "keys": 5,
             "failures_tolerated": 3,
             "uptime_seconds": time.monotonic() - self.started,
-            "trouble": "the disk is full" if misbehaves(self.settings, "TROUBLED") else None,
+            "own_problems": [full_disk] * misbehaves(self.settings, "TROUBLED"),
             "argv": sys.argv[1:],
         }
 

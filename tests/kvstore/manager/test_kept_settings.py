@@ -16,6 +16,7 @@ import psutil
 import pytest
 
 from cluster_manager import ClusterManager, ManagerError
+from kvstore.client import KVStoreClient
 from kvstore.client.login import Login
 from kvstore.daemon.last_flags import SHARED_VARIABLE, write_last_flags
 from kvstore.manager.local_node_registry import ClusterRecord, NodeRecord
@@ -24,7 +25,7 @@ from kvstore.manager.ports import find_free_ports
 from kvstore.settings.parsing import parse_settings
 from raft.storage.wal import ReplicationLog
 from raft.storage.wal_format import IDENTITY_NAME
-from tests.raft.support.released import cached_tree
+from tests.raft.support.released import cached_tree, sampled
 from tests.raft.support.waits import eventually
 from tests.support.program import ROOT
 
@@ -57,13 +58,9 @@ def leave_node(home: Path, *flags: str, is_managed: bool = False) -> Path:
     return directory
 
 
-def run_older_version(home: Path, *, logged_version: str, by_hand: bool) -> None:
-    """Change node1's files as if an older version had run it, started by hand or by its manager."""
+def run_older_version(home: Path) -> None:
+    """Change node1's lock file as if a version that does not confirm ``last-flags`` had run it."""
     (home / "node1/lock").write_text("4194305\n")
-    (home / "node1.log").write_text(f"INFO main starting version={logged_version} python=3.11.2\n")
-    times = {f"node1/{IDENTITY_NAME}": 1, "node1.log": 3, "node1/lock": 4 if by_hand else 2}
-    for name, time_s in times.items():
-        os.utime(home / name, (time_s, time_s))
 
 
 # ---- Whether last-flags describes the last start ----
@@ -83,12 +80,12 @@ def test_manager_remembers_the_flags_of_a_node_after_its_directory_is_copied(tmp
 
 @pytest.mark.parametrize("is_managed", [False, True])
 @pytest.mark.parametrize("node_id", ["node1", "node2"])
-def test_manager_refuses_to_guess_the_flags_of_an_old_node_that_was_started_by_hand(
+def test_manager_refuses_to_guess_the_flags_of_a_node_that_has_not_recorded_them(
     tmp_path, is_managed, node_id
 ):
     """node2 has no data, so it would inherit node1's flags, which are unknown."""
     leave_node(tmp_path, is_managed=is_managed)
-    run_older_version(tmp_path, logged_version="0.12.0", by_hand=True)
+    run_older_version(tmp_path)
 
     with pytest.raises(
         ManagerError, match=r"an older version has run it last.* start --data-dir \S+ --`"
@@ -97,73 +94,24 @@ def test_manager_refuses_to_guess_the_flags_of_an_old_node_that_was_started_by_h
     assert "--fsync=no" in command_of(tmp_path, ["--fsync=no"], node_id)
 
 
-def test_manager_detects_a_downgrade_even_after_the_data_directory_is_copied(tmp_path):
-    leave_node(tmp_path, is_managed=True)
-    run_older_version(tmp_path, logged_version="0.12.0", by_hand=True)
-    # Copying a data directory can make the log its newest file.
-    (tmp_path / "node1.log").write_text("starting version=0.13.0 python=3.11.2 pid=7\n")
-
-    with pytest.raises(ManagerError, match="an older version has run it last"):
-        command_of(tmp_path)
-
-
 def test_node_that_lost_its_directory_is_started_with_the_same_flags_as_its_peers(tmp_path):
     leave_node(tmp_path, "--fsync=no", is_managed=True)
-    (tmp_path / "node2.log").write_text("starting version=0.13.0 python=3.11.2 pid=7\n")
 
     assert "--fsync=no" in command_of(tmp_path, node_id="node2")
 
 
 def test_manager_asks_the_user_to_confirm_remembered_flags_that_may_be_outdated(tmp_path):
     leave_node(tmp_path, "--fsync=no")
-    run_older_version(tmp_path, logged_version="0.12.0", by_hand=True)
+    run_older_version(tmp_path)
 
     with pytest.raises(ManagerError, match=r"start --data-dir \S+ -- --max-memory=1gb --fsync=no`"):
         command_of(tmp_path, ["--max-memory=1gb"])
     assert "--fsync=no" not in command_of(tmp_path, ["--max-memory=1gb", "--fsync="])
 
 
-@pytest.mark.parametrize(("version", "own"), [("0.11.0", []), ("0.12.0", ["--fsync=no"])])
-@pytest.mark.parametrize("is_copied", [False, True])
-def test_manager_starts_a_node_that_an_older_manager_stopped(tmp_path, version, own, is_copied):
-    leave_node(home := tmp_path / "data", *own, is_managed=True)
-    run_older_version(home, logged_version=version, by_hand=False)
-    if is_copied:
-        home = shutil.copytree(home, tmp_path / "copy", copy_function=shutil.copy)
-        os.utime(home / "node1.log", (5, 5))  # as if the copy had changed the log's time
-
-    assert {*own} <= {*command_of(home)}
-
-
-@pytest.mark.parametrize("source", ["shared", "own", "file"])
-@pytest.mark.parametrize("logged_s", [0, 2], ids=["empty log", "old warning"])
-@pytest.mark.parametrize("by_hand", [False, True])
-def test_quiet_node_of_an_older_version_is_refused_only_after_a_start_by_hand(
-    tmp_path, source, logged_s, by_hand
-):
-    (config := tmp_path / "node.toml").write_text('log-level = "warning"')
-    flag = f"--config={config}" if source == "file" else "--log-level=warning"
-    leave_node(home := tmp_path / "data", *[flag] * (source == "own"), is_managed=True)
-    shared = () if source == "own" else (flag,)
-    ClusterRecord("c", PORT, {"node1": NodeRecord(PORT)}, shared).save(home / "cluster.json")
-    (home / "node1/lock").write_text("4194305\n")
-    (home / "node1.log").write_text("WARNING of an earlier run\n" * bool(logged_s))
-    (home / "cluster.lock").touch()
-    # The manager's last stop removed the pid file at time 4.
-    times = {f"node1/{IDENTITY_NAME}": 1, "node1.log": logged_s, ".": 4}
-    for name, time_s in (times | {"node1/lock": 5 if by_hand else 3}).items():
-        os.utime(home / name, (time_s, time_s))
-
-    if by_hand:
-        with pytest.raises(ManagerError, match="an older version has run it last"):
-            command_of(home)
-    else:
-        assert flag in command_of(home)
-
-
 def test_manager_refuses_to_reuse_saved_settings_after_a_downgrade(tmp_path):
     leave_node(tmp_path, "--fsync=no", is_managed=True)
-    run_older_version(tmp_path, logged_version="0.11.0", by_hand=False)
+    run_older_version(tmp_path)
 
     with pytest.raises(ManagerError, match="an older version has run it last"):
         command_of(tmp_path)
@@ -180,7 +128,7 @@ def test_manager_refuses_to_reuse_settings_saved_under_another_directory_name(tm
 
 def test_cluster_monitor_does_not_restart_a_node_whose_settings_are_unknown(tmp_path):
     leave_node(tmp_path, is_managed=True)
-    run_older_version(tmp_path, logged_version="0.12.0", by_hand=True)
+    run_older_version(tmp_path)
     # a pid file left by an earlier crash
     (tmp_path / "node1.pid").write_text(json.dumps({"pid": 4194306}))
 
@@ -199,7 +147,7 @@ def upgrade_and_restore_old_data(version: str, data: Path, port: int) -> None:
         return [*data.glob("node1/log-*"), *data.glob("node1/state.db")]
 
     old_files = {path: path.read_bytes() for path in find_data_files()}
-    ClusterManager(1, port, data).start()
+    ClusterManager(1, port, data, []).start()
     ClusterManager(1, port, data).stop()
     for path in find_data_files():
         path.unlink()
@@ -274,6 +222,35 @@ def test_settings_from_environment_variables_survive_an_upgrade_of_the_manager(
 
     assert "node1, node2, node3: kept from the last start: --max-memory=1gb\n" in said
     assert all("--max-memory=1gb" in command for command in commands)
+
+
+@pytest.mark.cluster
+@pytest.mark.proof
+@pytest.mark.parametrize("version", sampled(["0.1.0", "0.9.0"], in_ci=["0.9.0"]))
+def test_cluster_below_level_11_is_upgraded_by_stop_and_start_only(tmp_path: Path, version: str):
+    port = find_free_ports(3)[0]
+    old = [sys.executable, cached_tree(version) / "cluster_manager.py", "--action=start"]
+    manager = ClusterManager(3, port, tmp_path)
+
+    try:
+        subprocess.run([*old, f"--base-port={port}", f"--data-dir={tmp_path}"], check=True)
+        with KVStoreClient([f"127.0.0.1:{port}"]) as client:
+            client.execute("SET", "k", "v")
+        pids = [node.pid for node in manager.status().nodes]
+        for act in (manager.restart, lambda: manager.restart_one("node2")):
+            with pytest.raises(ManagerError, match=r"before 0\.10\.0.*Stop all nodes.* stop "):
+                act()
+        assert [node.pid for node in manager.status().nodes] == pids
+
+        manager.stop()
+        with pytest.raises(ManagerError, match=r"start --data-dir \S+ --`"):
+            ClusterManager(3, port, tmp_path).start()
+        ClusterManager(3, port, tmp_path, []).start()
+
+        with KVStoreClient([f"127.0.0.1:{port}"]) as client:
+            assert client.get("k") == "v"
+    finally:
+        ClusterManager(3, port, tmp_path).stop()
 
 
 # ---- What is printed, and what wins ----

@@ -11,12 +11,9 @@ import pytest
 from cluster_manager import main
 from kvstore.client import KVStoreClient
 from kvstore.client.login import LOGIN_VARIABLES, Login
-from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.node_client import current_login, use_cluster_secret, use_login
-from kvstore.text.progress_reports import silent
 from tests.raft.support.certificates import make_certificates
 from tests.support.processes.cluster import CLIENT_S, STEADY_TIMERS, Cluster
-from tests.support.processes.older_server import older_program
 
 SECRET, REPAIR = "--cluster-secret-file=secret", "repair.acl"
 
@@ -88,28 +85,6 @@ def test_emergency_acl_repair_over_tls_requires_a_client_certificate(
         assert run(cluster, "import", REPAIR, SECRET, tls=login) == 0
 
         with client_of(cluster, login) as client:
-            assert client.incr("orders") == 1
-
-
-@pytest.mark.cluster
-@pytest.mark.proof
-@pytest.mark.exhaustive
-def test_repairing_users_with_the_cluster_secret_needs_at_least_one_upgraded_node(
-    flags: tuple[str, ...], tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    with Cluster(*flags, server_script=older_program(tmp_path, "0.9.0")) as cluster:
-        cluster.run_program(SERVER_SCRIPT)
-        manager_login = current_login()
-        assert run(cluster, "status", SECRET) == 0
-        assert run(cluster, "import", REPAIR, SECRET) == 1
-        assert "upgrade one node" in capsys.readouterr().err
-        use_cluster_secret(None)
-        use_login(manager_login)
-        cluster.manager.restart_one("node3", silent)
-
-        assert run(cluster, "import", REPAIR, SECRET) == 0
-
-        with client_of(cluster, Login("admin", "found")) as client:
             assert client.incr("orders") == 1
 
 

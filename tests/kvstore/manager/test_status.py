@@ -27,6 +27,11 @@ def healthy(node_id: str, role: str = "SECONDARY", **more) -> NodeReport:
     return NodeReport(node_id, 6379, alive=True, role=role, member_id=f"m-{node_id}", **known)
 
 
+def troubled(node_id: str, text: str, code: Code = Code.OTHER, **more) -> NodeReport:
+    """Return the report of a node that observes one problem of its own."""
+    return healthy(node_id, own_problems=(Problem.of(code, text, node_id),), **more)
+
+
 def down(node_id: str) -> NodeReport:
     return NodeReport(node_id, 6379, problem="is not running")
 
@@ -148,7 +153,7 @@ def test_status_still_lists_a_down_voter_as_a_voter():
 @pytest.mark.parametrize(
     ("third", "problem"),
     [
-        (healthy("node3", trouble="the disk is full"), "node3 reports: the disk is full"),
+        (troubled("node3", "the disk is full"), "node3 reports: the disk is full"),
         (healthy("node3", applied_index=4), "node3 has applied 4 of 10 entries"),
         (healthy("node3", term=2), "node3 does not follow node1 yet"),
         (healthy("node3", "CANDIDATE"), "node3 does not follow node1 yet"),
@@ -224,11 +229,11 @@ def test_status_is_green_when_healthy_and_red_without_a_serving_primary(
         ([healthy("node2"), healthy("node3")], ""),
         ([healthy("node2"), down("node3")], "A node is dead"),
         (
-            [healthy("node2"), healthy("node3", trouble="the disk is full")],
+            [healthy("node2"), troubled("node3", "the disk is full")],
             "Messages, and what to do",
         ),
         (
-            [healthy("node2", trouble=f"there are two clusters. See {manual_links.SPLIT_BRAIN}")],
+            [troubled("node2", "there are two clusters", Code.TWO_CLUSTERS)],
             "Split brain: two clusters",
         ),
         ([down("node2"), down("node3")], "Lost quorum and disaster recovery"),
@@ -256,8 +261,8 @@ def test_status_suggests_another_endpoint_when_the_only_one_is_dead(capsys, nobo
 
 def test_status_does_not_report_a_lost_majority_for_an_unjoined_node():
     """The cluster that the node wants to join may be healthy."""
-    new = healthy(
-        "node4", "LEARNER", cluster_id=None, trouble="waiting to join: node1 does not answer"
+    new = troubled(
+        "node4", "waiting to join: node1 does not answer", role="LEARNER", cluster_id=None
     )
     status = status_of(new).with_flaws(0)
 
@@ -330,15 +335,13 @@ def test_status_does_not_report_a_lost_majority_for_one_partitioned_node():
     assert [each.code for each in status.problems] == [Code.NOT_SERVING]
 
 
-def test_status_treats_a_warning_from_an_older_node_as_a_problem():
-    """A newer node's ``trouble`` can come from the primary, so its ``own_problems`` count instead."""
+def test_status_gives_the_upgrade_step_for_a_node_below_level_11():
+    nodes = healthy("node1", "PRIMARY"), healthy("node2"), healthy("node3", version="0.9.0")
 
-    def codes(**fields: object) -> list[str]:
-        third = healthy("node3", trouble="it is slow", **fields)
-        status = status_of(healthy("node1", "PRIMARY"), healthy("node2"), third)
-        return [each.code for each in status.with_flaws(10).problems]
+    [problem] = status_of(*nodes).with_flaws(10).problems
 
-    assert (codes(), codes(own_problems=())) == ([Code.OTHER], [])
+    assert problem.nodes == ("node3",)
+    assert "Stop all nodes, and start them with this release" in problem.text
 
 
 def test_refused_login_is_not_taken_for_a_lost_majority():
@@ -409,13 +412,13 @@ def test_status_table_fits_80_columns_with_long_names_and_numbers():
 
 def test_status_lists_each_nodes_version_during_an_upgrade():
     """Mixed versions are normal during a rolling upgrade, so the cluster is not degraded."""
-    old, new = {"version": "0.1.0"}, {"version": "0.2.0"}
+    old, new = {"version": "0.14.0"}, {"version": "0.15.0"}
     nodes = healthy("node1", "PRIMARY", **new), healthy("node2", **old), healthy("node3", **old)
 
     status = status_of(*nodes).with_flaws(10)
 
     assert not status.degraded
-    assert "Different versions run: 0.1.0 on node2, node3; 0.2.0 on node1." in shown(status)
+    assert "Different versions run: 0.14.0 on node2, node3; 0.15.0 on node1." in shown(status)
 
 
 def test_status_shows_settings_that_were_changed_at_runtime():
@@ -473,7 +476,7 @@ def test_health_check_polls_again_if_the_primary_seems_to_lag_behind_a_follower(
 
 
 def test_status_table_escapes_markup_and_control_characters_from_nodes():
-    odd = healthy("[/b]:smile:\x1b[2J", trouble="[red]\x9b\u202e\rfull")
+    odd = troubled("[/b]:smile:\x1b[2J", "[red]\x9b\u202e\rfull")
 
     text = "\n".join(shown(status_of(healthy("node1", "PRIMARY"), odd).with_flaws(10)))
 
@@ -495,7 +498,7 @@ def test_error_messages_escape_control_characters_in_file_names(capsys):
 
 
 def test_cluster_has_no_fault_tolerance_if_its_two_secondaries_cannot_reach_each_other():
-    """The primary reaches both secondaries. node2's reply has only the fields of version 0.6.0."""
+    """The primary reaches both secondaries. node2's reply has only the required fields."""
     links = [{"node_id": "node1", "link": "up"}, {"node_id": "node3", "link": "timed out"}]
     second = NodeReport("node2", 6379).with_status_reply(
         {"node_id": "node2", "member_id": "m-node2", "cluster_id": "c", "role": "SECONDARY"}

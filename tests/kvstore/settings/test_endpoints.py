@@ -1,4 +1,4 @@
-"""How each program parses node lists and TLS variables, including all that 0.9.0 accepted."""
+"""How each program parses node lists and TLS variables."""
 
 from __future__ import annotations
 
@@ -18,34 +18,33 @@ from kvstore.settings.address import Address
 # the Helm chart's hooks (H), the option ``nodes`` of kvstore.redis (R), and kv-proxy's flag (F) and
 # environment variable (V).
 READERS = "TCHRFV"
-# Each row has the input, the nodes that it means, the parsers that accepted it in 0.9.0, and the
-# parsers that have accepted it since.
+# Each row has the input, the nodes that it means, and the parsers that accept it.
 TABLE = [
-    ("a:1,10.0.0.1:2", "a:1 10.0.0.1:2", "TCHRFV", ""),
-    (" a:1 , [::1]:2 ", "a:1 [::1]:2", "TCHRFV", ""),
-    ("a_b.example.:00001", "a_b.example.:1", "TCHRFV", ""),
-    ("a,[::1]", "a:6379 [::1]:6379", "TRFV", "CH"),
-    ("::1,fd00::6380", "[::1]:6379 [fd00::6380]:6379", "T", "CHFV"),
-    ("Db:1", "Db:1", "TCH", ""),
-    ("Db:1", "db:1", "RFV", ""),
-    ("[fe80::1%eth0]:1", "[fe80::1%eth0]:1", "TCHRFV", ""),
-    ("[fe80::1%25eth0]:1", "[fe80::1%25eth0]:1", "TCH", ""),
-    ("[fe80::1%25eth0]:1", "[fe80::1%eth0]:1", "RFV", ""),
-    ("bücher.example:1", "bücher.example:1", "RFV", ""),
-    ("a:,b:0", "a:6379 b:6379", "RFV", ""),
-    ("2130706433", "2130706433:6379", "R", ""),
-    (",a:1,,", "a:1", "FV", ""),
-    ("rediss:///0,a:1", "a:1 TLS", "FV", ""),
-    ("a:1/0,b/", "a:1 b:6379", "FV", ""),
-    ("redis://A:1/0,redis://b/,c:2", "a:1 b:6379 c:2", "TCFV", "H"),
-    ("redis://a:0,redis://[::1]:", "a:6379 [::1]:6379", "TCFV", "H"),
-    ("rediss://a:1,b:2", "a:1 b:2 TLS", "TCFV", "H"),
-    ("REDIS://a:1?x=y", "a:1", "TC", "HFV"),
-    ("redis://a:1/3", "a:1", "TC", "HV"),
-    ("rediss://ann:s3cret%2C@a:1,b:2", "a:1 b:2 TLS", "TC", "HV"),
-    ("redis://ann:s3cret@a:1,redis://ann:s3cret@b:2", "a:1 b:2", "TC", "HV"),
+    ("a:1,10.0.0.1:2", "a:1 10.0.0.1:2", "TCHRFV"),
+    (" a:1 , [::1]:2 ", "a:1 [::1]:2", "TCHRFV"),
+    ("a_b.example.:00001", "a_b.example.:1", "TCHRFV"),
+    ("a,[::1]", "a:6379 [::1]:6379", "TCHRFV"),
+    ("::1,fd00::6380", "[::1]:6379 [fd00::6380]:6379", "TCHFV"),
+    ("Db:1", "Db:1", "TCH"),
+    ("Db:1", "db:1", "RFV"),
+    ("[fe80::1%eth0]:1", "[fe80::1%eth0]:1", "TCHRFV"),
+    ("[fe80::1%25eth0]:1", "[fe80::1%25eth0]:1", "TCH"),
+    ("[fe80::1%25eth0]:1", "[fe80::1%eth0]:1", "RFV"),
+    ("bücher.example:1", "bücher.example:1", "RFV"),
+    ("a:,b:0", "a:6379 b:6379", "RFV"),
+    ("2130706433", "2130706433:6379", "R"),
+    (",a:1,,", "a:1", "FV"),
+    ("rediss:///0,a:1", "a:1 TLS", "FV"),
+    ("a:1/0,b/", "a:1 b:6379", "FV"),
+    ("redis://A:1/0,redis://b/,c:2", "a:1 b:6379 c:2", "TCHFV"),
+    ("redis://a:0,redis://[::1]:", "a:6379 [::1]:6379", "TCHFV"),
+    ("rediss://a:1,b:2", "a:1 b:2 TLS", "TCHFV"),
+    ("REDIS://a:1?x=y", "a:1", "TCHFV"),
+    ("redis://a:1/3", "a:1", "TCHV"),
+    ("rediss://ann:s3cret%2C@a:1,b:2", "a:1 b:2 TLS", "TCHV"),
+    ("redis://ann:s3cret@a:1,redis://ann:s3cret@b:2", "a:1 b:2", "TCHV"),
     *(
-        (text, "", "", "")
+        (text, "", "")
         for text in (
             *("a:b", "a:65536", ":1", "::1:6380", "http://a:1", "s3cret@a:1"),
             *("redis://a/x", "redis://ann:12,s3cret@a:1", "redis://s3cret:12#3@a"),
@@ -105,12 +104,12 @@ def run(reader: str, text: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("text", "meaning", "released", "added"), TABLE)
-def test_every_tool_still_parses_the_endpoint_lists_that_0_9_0_accepted(
-    monkeypatch, capsys, caplog, text, meaning, released, added
+@pytest.mark.parametrize(("text", "meaning", "readers"), TABLE)
+def test_each_tool_parses_its_forms_of_endpoint_lists(
+    monkeypatch, capsys, caplog, text, meaning, readers
 ):
     monkeypatch.setenv("KV_ENDPOINTS", text)
-    takers = "".join(row[2] + row[3] for row in TABLE if row[0] == text)
+    takers = "".join(row[2] for row in TABLE if row[0] == text)
     found = {}
     for reader in READERS:
         with pytest.raises((Captured, ValueError, SystemExit)) as caught:
@@ -121,8 +120,7 @@ def test_every_tool_still_parses_the_endpoint_lists_that_0_9_0_accepted(
         else:
             assert "s3cret" not in str(caught.value)
 
-    assert {each: found.get(each) for each in released} == dict.fromkeys(released, meaning)
-    assert {each: found.get(each) for each in added} == dict.fromkeys(added, meaning)
+    assert {each: found.get(each) for each in readers} == dict.fromkeys(readers, meaning)
     assert found.keys() == {*takers}
     assert "s3cret" not in capsys.readouterr().err + caplog.text
 

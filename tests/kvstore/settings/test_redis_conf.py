@@ -90,7 +90,7 @@ def test_default_config_files_of_newer_redis_versions_are_accepted(path):
 
 
 @pytest.mark.parametrize("value", ["yes", "no", "7", "-1", "1gb", '""', "word"])
-def test_redis_conf_directives_ignored_by_0_9_0_accept_any_value(value):
+def test_redis_conf_directives_that_a_node_can_do_without_accept_any_value(value):
     names = (
         *SETTABLE,
         *NOT_HONORED,

@@ -27,6 +27,7 @@ case $call in
     *is-active*) [ ! -e exited ] ;;
     "kv-cluster verify"*) echo "$2 is intact: 2 keys, the state after entry $(cat $2)." ;;
     "kv-cluster status --json") echo '"cluster_id": "ours",'; exit 1 ;;
+    "kv-cluster status --json --endpoints one:6379,two:6379") [ ! -e version ] || cat version ;;
     "kv-cluster status --json --endpoints"*) [ ! -e problem ] || echo "\\"code\\": \\"$(cat problem)\\"," ;;
     "kv-cluster status --wait --json"*) echo "  \\"failures_tolerated\\": $(cat tolerated),"; exit 1 ;;
     "ssh root@two"*"witness|learner"*) bash -c "${2//\\/etc/$PWD/two}" ;;
@@ -209,3 +210,26 @@ def test_nodes_sh_replaces_the_code_only_while_its_node_is_stopped(admin: Path):
     calls = (admin / "calls").read_text()
     assert calls.index("systemctl stop") < calls.index("rm -rf kvstore")
     assert calls.index("cp -a next/.") < calls.index("systemctl start")
+
+
+@pytest.mark.parametrize(("version", "status"), [("0.9.0", 1), ("0.10.0", 0)])
+def test_upgrade_refuses_nodes_below_level_11_before_it_touches_one(
+    admin: Path, version: str, status: int
+):
+    (admin / "version").write_text(f'"version": "{version}",')
+
+    done = run(admin, "upgrade HEAD one two")
+
+    assert done.returncode == status
+    assert ("'systemctl stop kv-store' on all nodes" in done.stderr) == bool(status)
+    assert ("ssh" in (admin / "calls").read_text()) != bool(status)
+
+
+def test_upgrade_of_stopped_nodes_starts_all_before_it_waits(admin: Path):
+    (admin / "exited").touch()
+
+    assert run(admin, "upgrade HEAD one two").returncode == 0
+
+    calls = (admin / "calls").read_text()
+    assert calls.rindex("cp -a next") < calls.index("systemctl start")
+    assert calls.index("two set -e; systemctl start") < calls.index("--wait")
