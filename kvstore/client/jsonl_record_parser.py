@@ -247,8 +247,8 @@ def _parse_exported_value(fields: dict[str, Any], kind: str) -> RdbValue:
 def _parse_value(value: object, text: str, name: str, notes: set[str]) -> bytes:
     """Return the bytes to store for the field ``value``.
 
-    Raises ValueError if the value is not valid JSON. NaN is accepted, because old exports contain
-    it.
+    Raises ValueError if the value is not valid JSON. NaN is accepted, because Python's ``json``
+    writes it, so an export may have it.
     """
     if isinstance(value, dict | list):
         try:

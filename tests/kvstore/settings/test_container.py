@@ -144,6 +144,14 @@ def test_container_refuses_to_start_with_an_unsupported_redis_environment_variab
     assert "s3cret" not in str(caught.value)
 
 
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le"])
+def test_bitnami_password_file_in_utf_16_is_refused(encoding: str):
+    Path("wide").write_text("s3cret\n", encoding=encoding)
+
+    with pytest.raises(ConfigError, match="wide: it is not UTF-8"):
+        run("", REDIS_PASSWORD_FILE="wide")
+
+
 def test_bitnami_variables_become_settings_that_the_command_line_overrides():
     Path("port").write_text("7001\n")
     settings = run(
