@@ -246,7 +246,7 @@ def test_only_node_with_lua_can_be_removed() -> None:
 
 @simulated
 def test_lack_is_forgotten_when_the_node_comes_back_and_says_nothing() -> None:
-    """A node that was rolled back to an older version no longer reports whether it has Lua."""
+    """A node that was rolled back to level 11 may not report whether it has Lua."""
     cluster = Cluster.found()
     first, node = cluster.primary(), cluster.secondaries()[0]
     set_lua(node, False)

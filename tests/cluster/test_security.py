@@ -17,6 +17,7 @@ from kvstore import KVStoreClient
 from kvstore.client.login import Login
 from kvstore.errors import NoPrimaryError
 from kvstore.manager import certificates
+from kvstore.version import PROGRAM
 from raft.core.membership import new_id
 from raft.core.messages import VoteRequest
 from raft.transport.frames import Hello, encode_handshake, encode_message
@@ -147,9 +148,9 @@ def test_peer_port_ignores_a_vote_request_from_an_unauthenticated_peer(
             cluster.eventually(lambda: cluster.status(target), "it answers, without a primary")
         before = reported["term"]
         ids = (reported["cluster_id"], them["member_id"], reported["member_id"], new_id())
-        hello = Hello(*ids, lease_reads=False, node_id=other)
+        hello = Hello(*ids, lease_reads=False, node_id=other, peer_version=PROGRAM)
         address = ("127.0.0.1", cluster.node(target).peer_port)
-        # Pose as an old version, and then as a peer with a forged proof.
+        # Greet without a nonce, and then with one. The proof is wrong both times.
         for number in ("", "ab" * 16):
             with (
                 closing(socket.create_connection(address)) as sock,

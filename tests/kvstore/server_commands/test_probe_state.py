@@ -47,6 +47,18 @@ def test_health_probe_reports_unavailable_if_the_node_refuses_client_sessions(
             assert client.execute_command(*PROBE.split()) == ["UNAVAILABLE"]
 
 
+def test_health_probe_never_keeps_a_client_at_a_witness(server, node, monkeypatch):
+    monkeypatch.setattr(node.internal, "availability", lambda: Availability.ELECTING)
+    with client_of(server) as client:
+        assert client.execute_command(*PROBE.split()) == ["ELECTING"]
+
+        monkeypatch.setattr(
+            server.service, "settings", replace(server.service.settings, witness=True)
+        )
+
+        assert client.execute_command(*PROBE.split()) == ["UNAVAILABLE"]
+
+
 def test_health_checks_cannot_open_unlimited_connections_beyond_maxclients(tmp_path):
     (tmp_path / "password").write_text("secret\n")
     flags = "--max-clients", "4", "--password-file", str(tmp_path / "password")
