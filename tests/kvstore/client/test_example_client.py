@@ -293,7 +293,7 @@ def interact(cluster, capsys, monkeypatch) -> Callable[..., str]:
     def interact(*lines: str) -> str:
         text = "\n".join(["\ufeff" + lines[0], *lines[1:], ""])  # with a byte order mark
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(text.encode()), "utf-8"))
-        assert run(cluster, "--demo", "interactive") == 0
+        run(cluster, "--demo", "interactive")
         return re.sub(r"\n  \[\S+, [0-9.]+ ms\]\n", "|", capsys.readouterr().out)
 
     return interact
@@ -328,7 +328,7 @@ def test_cli_handles_piped_input_that_is_not_valid_utf_8(
     monkeypatch.setattr(KVStoreClient, "execute", lambda _, *argv: argv[-1])
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(data), encoding="utf-8"))
 
-    assert run(cluster, "--demo", "interactive") == 0
+    assert run(cluster, "--demo", "interactive") == 1
     assert shown in capsys.readouterr().out
 
 

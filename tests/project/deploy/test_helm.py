@@ -207,7 +207,7 @@ def test_node_accepts_the_flags_that_the_helm_chart_renders(tmp_path, values, si
     assert password == values["auth"]["password"] if values else len(password) == 32
 
 
-@pytest.mark.parametrize("reused", [{}, {"acceptPrevious": True}], ids=["new", "from-0.14.0"])
+@pytest.mark.parametrize("reused", [{}, {"acceptPrevious": True}], ids=["new", "reused"])
 def test_replaced_password_ends_after_a_day_or_at_the_next_upgrade(tmp_path, reused):
     """A rollback applies a revision's secret as it was rendered, so it gets the same expiry."""
     chart = shutil.copytree(CHART, tmp_path / "chart")

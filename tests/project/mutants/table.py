@@ -635,8 +635,8 @@ MUTANTS: Final = (
         "pool-admits-without-a-password",
         "a new client borrows a connection from before the password",
         "kvstore/proxy/pooled_upstream.py",
-        "            if greeting is None or not greeting.admits_newcomers:\n",
-        "            if greeting is None:\n",
+        "            if not greeting.admits_newcomers:\n",
+        "            if False:\n",
         "tests/kvstore/proxy/test_pool.py::test_password_added_to_the_default_user_affects_only_new_pooled_clients",
     ),
     Mutant(

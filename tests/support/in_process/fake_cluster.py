@@ -246,6 +246,7 @@ class FakeCluster:
             "status": "OK",
             "node_id": node.node_id,
             "cluster_id": self.cluster_id,
+            "databases": 16,
             "role": "PRIMARY" if node is self.primary else "SECONDARY",
             "term": 1,
             "applied_index": self.store.applied_index,
