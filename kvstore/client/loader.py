@@ -102,7 +102,9 @@ class LoadPosition:
 
 
 def database_count(status: Mapping[str, object]) -> int:
-    """Return the number of databases in a STATUS reply."""
+    """Return the number of databases in a STATUS reply. Raises KVError."""
+    if "databases" not in status:
+        raise KVError("the cluster is too old: stop all nodes, and start them with this release")
     return int(str(status["databases"]))
 
 

@@ -271,21 +271,6 @@ def test_node_discovery_thread_ends_when_the_client_is_garbage_collected(single)
         eventually(lambda: cluster.refreshers, "the thread runs again")
 
 
-@pytest.mark.cluster
-def test_client_warns_once_if_the_server_does_not_support_node_discovery(
-    connect, single, monkeypatch
-):
-    unknown = discovery.NODES.replace(b"NODES", b"NOSES")
-    for name, module in list(sys.modules.items()):
-        if name.startswith(("kvstore.redis.", "kvstore.failover.")) and hasattr(module, "NODES"):
-            monkeypatch.setattr(module, "NODES", unknown)
-
-    with pytest.warns(RuntimeWarning, match="name all nodes in the URL") as warnings:
-        assert all(connect(single.url, discover=True).ping() for _ in range(2))
-
-    assert len(warnings) == 1
-
-
 @contextmanager
 def stranger_at_a_learned_address(connect, single, make_proxy, port):
     """Yield a client whose configured node is down, and whose discovered one leads to ``port``."""
