@@ -196,7 +196,7 @@ def test_stopping_node_knows_whether_a_majority_will_remain_without_it(
 ):
     monkeypatch.setattr(PromptNode, "membership", membership(voters))
     node.driver.links.connected.update(running)
-    monkeypatch.setattr(node.peers, "broadcast", lambda data, level: messages.append(data))
+    monkeypatch.setattr(node.peers, "broadcast", lambda data: messages.append(data))
     messages: list[bytes] = []
     for member_id, boot_id in stopping.items():
         with monkeypatch.context() as other:

@@ -18,7 +18,7 @@ from kvstore.connections.listener import TCPServer
 from kvstore.data.engine.dirty_rows import DirtyTracker, Table
 from kvstore.feeds.blocking import blocked_clients
 from kvstore.feeds.blocking.blocked_client import BlockedClient
-from kvstore.feeds.blocking.blocked_clients import CONFIRM_DELAY_S
+from kvstore.feeds.blocking.blocked_clients import CONFIRM_DELAY_S, RETRY_S
 from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.persistence.state_machine import commands_in
 from kvstore.state.entry_payload import encode_payload
@@ -200,7 +200,7 @@ def test_blpop_is_served_as_soon_as_a_client_pause_expires(
 
     come_from_elsewhere(node, "RPUSH q 1")
 
-    clock.advance(0.03)
+    clock.advance(0.03 + RETRY_S)  # The event loop may have seen the pause, and set a timer.
     client.expect("*2 $1 q $1 1")
 
 
