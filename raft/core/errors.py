@@ -47,8 +47,8 @@ class BusyError(RaftError):
 class OutdatedError(RaftError):
     """The caller's check of a request, such as a permission check, is out of date.
 
-    The state machine has changed since the check. Repeat the check, and retry. See
-    ``RaftNode.reject_older_than``.
+    The state machine has changed since the check. Repeat the check, and retry. The application
+    raises this error; the library never does.
     """
 
 

@@ -226,10 +226,6 @@ class Proposal(NamedTuple):
     number: int
     # The data of the log entries to append. An ``EntryChunk`` is one piece of a split command.
     commands: tuple[bytes, ...]
-    # The follower's applied index at the time when it checked the commands, for example for
-    # permissions. If the checks were made at different indexes, this is the lowest. The leader
-    # rejects the proposal if the checks are outdated: see ``RaftNode.reject_older_than``.
-    admitted_index: int = 0
 
 
 class RejectReason(IntEnum):

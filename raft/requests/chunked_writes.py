@@ -150,7 +150,6 @@ class ChunkedWrites:
             self._on_chunk_done,
             [*drops, write.chunk],
             forward_to_leader=pending.forward_to_leader,
-            admitted_index=pending.admitted_index,
         )
         self._write(sent)
         # The entries that discard the failed writes' chunks are now proposed, so those writes can

@@ -136,18 +136,15 @@ class Forwarder:
             batch = ForwardedBatch(core.term, self._number, writes.take_batch())
             writes.record_forwarded(batch)
             commands = [command for pending in batch.writes for command in pending.commands]
-            admitted_index = min(pending.admitted_index for pending in batch.writes)
-            proposals.append(self._proposal(batch.number, tuple(commands), admitted_index))
+            proposals.append(self._proposal(batch.number, tuple(commands)))
             self._silent_ticks = 0
         return proposals
 
-    def _proposal(
-        self, number: int, commands: tuple[bytes, ...], admitted_index: int = 0
-    ) -> Proposal:
+    def _proposal(self, number: int, commands: tuple[bytes, ...]) -> Proposal:
         core = self._core
         assert core.leader_id is not None
         ids = core.member_id, core.leader_id, core.term
-        return Proposal(*ids, self._boot, self._stream, number, commands, admitted_index)
+        return Proposal(*ids, self._boot, self._stream, number, commands)
 
     def on_reply(self, reply: ProposalReply) -> Sequence[PendingRequest]:
         """Handle the leader's reply to forwarded writes, and return the writes that have failed.

@@ -24,7 +24,6 @@ class PendingRequest:
 
     __slots__ = (
         *(
-            "admitted_index",
             "ack_before_apply",
             "cluster_ms",
             "commands",
@@ -55,7 +54,6 @@ class PendingRequest:
         *,
         forward_to_leader: bool = False,
         needs_timestamp: bool = False,
-        admitted_index: int = 0,
     ) -> None:
         """Create a write of ``commands``, or a read if there are none."""
         self.term = term
@@ -74,9 +72,6 @@ class PendingRequest:
         # For a read, True means that the leader first appends an entry with the current time. Data
         # that the read finds expired then stays expired under any later leader.
         self.needs_timestamp = needs_timestamp
-        # For a write: the caller has checked permissions or other preconditions against the state
-        # as of this log index. See ``RaftNode.reject_older_than``.
-        self.admitted_index = admitted_index
         # For a write, the entries from ``next_index`` to ``last_index`` are still to be applied.
         #
         # For a read, ``last_index`` is the read index, and ``next_index`` stays 0.

@@ -29,7 +29,7 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from raft.core.entries import Entry, EntryKind
-from raft.core.errors import AskAgainError, OutcomeUnknownError, OutdatedError, RaftError
+from raft.core.errors import AskAgainError, OutcomeUnknownError, RaftError
 from raft.core.limits import APPEND_BYTES_MAX
 from raft.requests.pending import PendingRequest, with_error
 
@@ -266,19 +266,6 @@ class PendingWrites:
         for pending in writes:
             self.queued.remove(pending)
             self.queued_bytes -= pending.size_bytes
-
-    def reject_admitted_before(self, admitted_index: int) -> list[PendingRequest]:
-        """Fail and return the queued writes that were checked against an outdated state.
-
-        Callers check a write before proposing it, for example for permissions. A write gets
-        OutdatedError if its check was made before the entry at ``admitted_index`` was applied. See
-        ``RaftNode.reject_older_than``.
-        """
-        outdated = [pending for pending in self.queued if pending.admitted_index < admitted_index]
-        if not outdated:
-            return []
-        self._remove(outdated)
-        return _with_definite_error(outdated, OutdatedError("the state has changed; try again"))
 
     def reject_for_other_terms(self, led_term: int) -> list[PendingRequest]:
         """Fail and return the queued writes that are tied to a term which this node is not leading.

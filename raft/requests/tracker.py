@@ -34,7 +34,6 @@ from raft.core.errors import (
     NoLeaderError,
     NoSpaceError,
     OutcomeUnknownError,
-    OutdatedError,
     RaftError,
 )
 from raft.core.membership import MemberId
@@ -118,10 +117,6 @@ class RequestTracker:
         self._chunked_writes = ChunkedWrites(
             core.config, rng, self._write_unchunked, self.deadline_s
         )
-        # Callers check writes against the state, for example for permissions. A write is rejected
-        # if its check was made before the entry at this index was applied. See
-        # ``RaftNode.reject_older_than``.
-        self.min_admitted_index = 0
         # The log up to this index may hold a command that makes later writes fail, such as a
         # permission change (``StateMachine.may_refuse_others``). Until this index is applied, a
         # write's success is not certain. So asynchronous replication acknowledges no new write
@@ -408,8 +403,6 @@ class RequestTracker:
 
     def _propose(self, pending: PendingRequest) -> None:
         self._check_writable(pending.commands)
-        if pending.admitted_index < self.min_admitted_index:
-            raise OutdatedError("the state has changed; try again")
         commands = pending.commands
         if pending.needs_timestamp:
             commands = self._with_timestamps(commands)
@@ -487,7 +480,6 @@ class RequestTracker:
         if self._chunked_writes.waiting:
             self._finish_failed(self._chunked_writes.advance())
         if self.writes.queued:
-            self._finish_failed(self.writes.reject_admitted_before(self.min_admitted_index))
             led_term = self._core.term if self._core.role is Role.LEADER else 0
             self._finish_failed(self.writes.reject_for_other_terms(led_term))
             if self._has_writable_leader:
@@ -533,8 +525,6 @@ class RequestTracker:
         self._check_writable(commands)
         if self._core.membership.get(proposal.sender) is None:
             raise NoLeaderError("the sender is not a member")
-        if proposal.admitted_index < self.min_admitted_index:
-            raise OutdatedError("the follower will know as soon as it has applied as much")
         self._core.propose(self._with_timestamps(commands), mark=mark)
         if self._config.async_replication:
             self._track_refusing_commands(commands)

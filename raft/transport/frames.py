@@ -175,9 +175,12 @@ _append_numbers = attrgetter("term", "prev_index", "prev_term", "commit_index", 
 _SNAPSHOT_CHUNK = struct.Struct(">QQQ?")  # term, snapshot_id, offset, is_last; the data follows
 _chunk_numbers = attrgetter("term", "snapshot_id", "offset", "is_last")
 _APP_MESSAGE = struct.Struct(">Q")  # the term; the application's data follows
-# The ``Proposal`` fields ``term``, ``boot``, ``stream``, ``number`` and ``admitted_index``, then
-# the number of commands. Next come the commands' lengths, and then the commands.
+# The ``Proposal`` fields ``term``, ``boot``, ``stream`` and ``number``, then _ANY_INDEX and the
+# number of commands. Next come the commands' lengths, and then the commands.
 _PROPOSAL = struct.Struct(">QQQQQI")
+# Protocol 9 lets a leader reject a proposal whose sender had applied too little of the log. This
+# value stands for that applied index, and is never too low. This version ignores the field.
+_ANY_INDEX: Final = (1 << 63) - 1
 _PING = struct.Struct(">QQQQH9?")  # a Ping's fields from ``term`` to ``reaches_all``
 # This byte is sent before a ping's padding if ``Ping.hears_leader`` is True. A peer that lacks
 # that field takes it as part of the padding and ignores it.
@@ -298,7 +301,7 @@ def encode_message(cluster_id: str, message: Message) -> bytes:
         )
     if isinstance(message, Proposal):
         commands = message.commands
-        numbers = _PROPOSAL.pack(*message[2:6], message.admitted_index, len(commands))
+        numbers = _PROPOSAL.pack(*message[2:6], _ANY_INDEX, len(commands))
         lengths = [len(each) | _IS_CHUNK * (type(each) is EntryChunk) for each in commands]
         sizes = struct.pack(f">{len(commands)}I", *lengths)
         return _build_frame(FrameType.PROPOSAL, ids, numbers + sizes, *commands)
@@ -432,7 +435,7 @@ def _decode_ping(frame: memoryview, sender: MemberId, to: MemberId) -> Ping:
 
 def _decode_proposal(frame: memoryview, sender: MemberId, to: MemberId) -> Proposal:
     """Decode the commands that a follower has forwarded. Raises ValueError or struct.error."""
-    *numbers, admitted_index, count = _PROPOSAL.unpack_from(frame, _HEADER.size)
+    *numbers, _, count = _PROPOSAL.unpack_from(frame, _HEADER.size)
     at = _HEADER.size + _PROPOSAL.size
     lengths = struct.unpack_from(f">{count}I", frame, at)
     ends = [*accumulate([each & ~_IS_CHUNK for each in lengths], initial=at + 4 * count)]
@@ -442,7 +445,7 @@ def _decode_proposal(frame: memoryview, sender: MemberId, to: MemberId) -> Propo
         _decode_chunk(frame[begin:end]) if length & _IS_CHUNK else bytes(frame[begin:end])
         for length, (begin, end) in zip(lengths, pairwise(ends), strict=True)
     )
-    return Proposal._make((sender, to, *numbers, commands, admitted_index))
+    return Proposal._make((sender, to, *numbers, commands))
 
 
 def _decode_chunk(data: memoryview) -> EntryChunk:

@@ -21,7 +21,6 @@ from raft.core.errors import (
     NoLeaderError,
     NoSpaceError,
     OutcomeUnknownError,
-    OutdatedError,
 )
 from raft.requests.pending import PendingRequest, wait_for
 from raft.storage.disk_health import DISK_FLOOR_BYTES
@@ -208,37 +207,6 @@ def test_write_is_queued_while_the_leader_has_too_many_uncommitted_bytes(
     eventually(lambda: calls, "there is room")
     assert calls == {"AskAgainError": 1}
     assert under_way.result(WAIT_TIMEOUT_S) == 1
-
-
-@pytest.mark.slow
-def test_write_is_rejected_if_permissions_changed_after_it_was_authorized(
-    make_trio: Callable[..., Trio],
-) -> None:
-    trio = make_trio(ENDLESS)
-    leader = trio.leader()
-    follower = trio.others(leader)[0]
-    index = leader.set("k", "v")
-    trio.await_applied(index)
-    leader.node.reject_older_than(index)
-
-    for server in (leader, follower):
-        server.node.propose(
-            [command("SET", "k", "w")], forward_to_leader=True, admitted_index=index
-        )
-    late = in_thread(
-        lambda: follower.node.propose(
-            [command("SET", "k", "x")], forward_to_leader=True, admitted_index=index - 1
-        )
-    )
-    follower.node.reject_older_than(index)
-    with pytest.raises(OutdatedError):
-        late.result(WAIT_TIMEOUT_S)
-    with pytest.raises(OutdatedError):
-        leader.node.propose(
-            [command("SET", "k", "x")], forward_to_leader=True, admitted_index=index - 1
-        )
-
-    assert leader.get("k") == b"w"
 
 
 @pytest.mark.slow

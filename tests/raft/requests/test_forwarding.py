@@ -77,19 +77,6 @@ def test_follower_numbers_its_forwarded_batches_from_1_in_each_term() -> None:
     assert proposal == Proposal("a", "c", 3, BOOT, 0, 1, (b"w",))
 
 
-def test_forwarded_writes_carry_the_log_index_of_their_oldest_permission_check() -> None:
-    follower = Follower()
-    for admitted_index in (9, 7, 8):
-        pending = PendingRequest(
-            0, 100.0, lambda _: None, [b"x"], forward_to_leader=True, admitted_index=admitted_index
-        )
-        follower.writes.add(pending)
-
-    (proposal,) = follower.forwarding.next_messages()
-
-    assert proposal.admitted_index == 7
-
-
 def test_forwarded_write_is_not_blindly_resent_to_a_new_leader() -> None:
     """The new leader may already have the write in its log."""
     follower = Follower()

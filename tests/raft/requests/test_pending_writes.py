@@ -11,7 +11,6 @@ from raft.core.errors import (
     NoLeaderError,
     NoSpaceError,
     OutcomeUnknownError,
-    OutdatedError,
     RaftError,
 )
 from raft.core.limits import APPEND_BYTES_MAX
@@ -25,16 +24,13 @@ BOOT = 7
 FOREVER = float("inf")
 
 
-def write(
-    *commands: bytes, deadline_s: float = 100.0, may_follow: bool = True, admitted_index: int = 0
-) -> PendingRequest:
+def write(*commands: bytes, deadline_s: float = 100.0, may_follow: bool = True) -> PendingRequest:
     return PendingRequest(
         1,
         deadline_s,
         lambda _: None,
         commands or (b"w",),
         forward_to_leader=may_follow,
-        admitted_index=admitted_index,
     )
 
 
@@ -338,28 +334,6 @@ def test_write_that_fails_halfway_is_reported_with_an_unknown_outcome() -> None:
 
     assert isinstance(half.error, OutcomeUnknownError)
     assert none.error is FULL
-
-
-def test_queued_writes_are_rejected_if_permissions_changed_after_they_were_authorized() -> None:
-    """The rules that authorized a queued write may no longer allow it."""
-    half, old, new, on_its_way = (
-        write(b"1", b"2", admitted_index=8),
-        write(admitted_index=8),
-        write(admitted_index=9),
-        write(),
-    )
-    writes = placed(half, first=5, term=2)
-    applied(writes, *commands(5, 5, term=2), noop(6, 3))
-    writes.add(old)
-    writes.add(new)
-    writes.record_forwarded(ForwardedBatch(3, 1, [on_its_way]))
-
-    assert writes.reject_admitted_before(9) == [half, old]
-
-    assert isinstance(half.error, OutcomeUnknownError), "a part of it was done"
-    assert isinstance(old.error, OutdatedError)
-    assert writes.queued_bytes == new.size_bytes
-    assert waiting(writes) == [new]
 
 
 def test_shutdown_fails_every_pending_write() -> None:

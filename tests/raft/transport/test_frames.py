@@ -92,7 +92,7 @@ MESSAGES: list[Message] = [
     SnapshotReply(A, B, 4, HIGH, HIGH - 1, SnapshotOutcome.INSTALLED),
     ClockReport(A, B, 4, HIGH, HIGH - 1, True),
     Keepalive(A, B, 4),
-    Proposal(A, B, TERM_MAX, HIGH, HIGH - 1, HIGH - 2, (b"one", b"", b"\x00three"), HIGH - 3),
+    Proposal(A, B, TERM_MAX, HIGH, HIGH - 1, HIGH - 2, (b"one", b"", b"\x00three")),
     Proposal(A, B, 4, 1, 2, 0, ()),
     ProposalReply(A, B, TERM_MAX, HIGH, HIGH - 1, HIGH - 2, RejectReason.NO_SPACE),
     DiskSpaceReport(A, B, 4, DiskSpace.LOW),

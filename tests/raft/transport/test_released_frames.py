@@ -8,7 +8,7 @@ from typing import Final, get_args
 
 import pytest
 
-from raft.core.messages import Keepalive, Message, Ping
+from raft.core.messages import Keepalive, Message, Ping, Proposal
 from raft.core.version import PEER_PROTOCOL_MIN
 from raft.transport.frames import encode_message
 from tests.raft.support.released import LAST_RELEASE, RELEASED, cached_tree, sampled
@@ -45,6 +45,8 @@ def test_release_decodes_every_message_to_the_same_values(version: str) -> None:
     for message, line in zip(MESSAGES, lines, strict=True):
         if isinstance(message, Keepalive):  # Releases have another name and more fields for it.
             assert f"LegacyChunkReply(sender={A!r}, to={B!r}, term=4, digest={bytes(16)!r}" in line
+        elif isinstance(message, Proposal):  # A leader would reject a lower index.
+            assert f"{repr(message).removesuffix(')')}, admitted_index={sys.maxsize})" in line
         elif isinstance(message, Ping) and "hears_leader" not in line:
             padded = message._replace(padding=b"\x01" * message.hears_leader + message.padding)
             assert repr(padded).partition(", hears_leader")[0] in line
