@@ -376,6 +376,24 @@ def test_killed_cluster_of_an_old_level_starts_with_all_its_data(
             check_filled(cluster, node_id)
 
 
+@pytest.mark.exhaustive
+def test_killed_cluster_of_an_old_level_starts_with_one_data_node_and_its_witness(
+    tmp_path: Path,
+) -> None:
+    older = older_program(tmp_path / "older", TOO_OLD[-1])
+    with Cluster(*STEADY_TIMERS, server_script=older, witness=True) as cluster:
+        primary = fill(cluster)
+        cluster.kill(*cluster.node_ids)
+
+        cluster.run_program(SERVER_SCRIPT)
+        cluster.start(primary, "node3")
+
+        await_level(cluster, [primary], OLDEST_PEER.level)
+        check_filled(cluster, cluster.primary())
+        cluster.heal()
+        await_level(cluster, ["node1", "node2"], PROGRAM.level)
+
+
 @pytest.mark.parametrize("version", sampled(TOO_OLD, in_ci=TOO_OLD[-1:]))
 def test_rolling_upgrade_from_an_old_level_is_refused_and_can_be_taken_back(
     tmp_path: Path, version: str

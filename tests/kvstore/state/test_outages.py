@@ -12,10 +12,10 @@ import pytest
 
 from kvstore.state.internal_entries import due_payloads
 from kvstore.state.store import KeyValueStore
-from kvstore.version import PROGRAM
+from kvstore.version import OLDEST_PEER, PROGRAM
 from raft.apply.cluster_clock import STEP_MS, ClusterClock
 from raft.core.membership import Membership
-from raft.core.messages import PeerVersion
+from raft.core.messages import FIRST_VERSION, PeerVersion
 from tests.support.states import NOW, read_one, write
 
 NAMES = "abc"
@@ -136,6 +136,19 @@ def test_absolute_expiries_and_lock_ttls_stay_correct_across_power_failures(
                 assert world.true_ms >= unix_ms - STEP_MS
             elif are_right:
                 assert world.true_ms <= unix_ms + STEP_MS
+
+
+def test_primary_of_an_old_level_raises_it_without_dead_members_and_proposes_nothing_else(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world, old = World(), KeyValueStore()
+    write(old, b"SET", b"expired", b"v", b"PX", b"1", stamp_ms=NOW - 1000)
+    monkeypatch.setattr(Member, "versions", lambda member: [FIRST_VERSION])
+
+    (payload,) = due_payloads(world.leader, old)
+    old.apply(old.applied_index + 1, payload)
+
+    assert old.cluster_level.level == OLDEST_PEER.level
 
 
 def test_idle_cluster_expires_sessions_whose_replies_may_hold_deleted_values():

@@ -2826,6 +2826,22 @@ MUTANTS: Final = (
         seed=4,
     ),
     Mutant(
+        "outdated-peer-admitted",
+        "the handshake admits a peer that is more than one level behind",
+        "raft/transport/peer_auth.py",
+        "if level >= self._level_min and protocol",
+        "if protocol",
+        "tests/raft/transport/test_peer_auth.py::test_both_sides_of_a_handshake_refuse_an_outdated_peer",
+    ),
+    Mutant(
+        "writes-before-the-level",
+        "requests do not wait for the entry that raises an old cluster's level",
+        "raft/requests/tracker.py",
+        "        return self._machine.level < self._config.level_min\n",
+        "        return False\n",
+        "tests/kvstore/state/test_on_raft.py::test_requests_wait_at_every_node_until_the_level_is_raised",
+    ),
+    Mutant(
         "level-not-checked",
         "a write is proposed that not all members understand",
         "kvstore/commands/registry.py",
