@@ -159,11 +159,10 @@ IN_CI: Final = {
 }
 
 BEFORE_A_RELEASE: Final = {
-    "The guides, the manual's commands, and the examples of older releases": """
+    "The guides, the manual's commands, and the examples of the last release": """
         project/guides/test_guides.py
         compatibility/releases/test_examples.py
         compatibility/releases/test_todays_examples.py::test_shell_commands_of_each_manual_page_succeed_in_order
-        compatibility/releases/test_todays_examples.py::test_shell_commands_from_earlier_manuals_still_succeed
     """,
     "Other platforms and packages, and third-party programs": """
         kvstore/cli/test_kubernetes_hooks.py

@@ -1,4 +1,4 @@
-"""Extracts the code blocks from the README and the manual, for today and for each release."""
+"""Extracts the code blocks from the README and the manual, for today and for the last release."""
 
 from __future__ import annotations
 
@@ -10,14 +10,16 @@ from typing import Final, NamedTuple
 
 import pytest
 
-from tests.raft.support.released import RELEASED
+from tests.raft.support.released import LAST_RELEASE, RELEASED
 from tests.support.program import ROOT
 
 _BLOCK: Final = re.compile(r"^( *)```(\w*)\n(.*?)^\1```", re.MULTILINE | re.DOTALL)
+_COMMIT: Final = RELEASED[LAST_RELEASE].commit
 _PAGE: Final = re.compile(r"(raft/|deploy/)?README\.md|docs/\w+\.md")
+_FOR_DEVELOPERS: Final = (
+    r"docs/(ARCHITECTURE_VISUAL_GUIDE|BENCHMARKS|FILE_MANIFEST|IMPLEMENTATION_SUMMARY)"
+)
 RECIPES: Final = r"^docs/REDIS_PY.md python\n# \w+\.py"
-# From these releases on, as today, a page's shell blocks must run in order, from top to bottom.
-RUN_BY_PAGE: Final = [version for version, release in RELEASED.items() if release.level >= 8]
 # The examples that are not run here, with the reasons. Each key is a pattern for ``matches``.
 NOT_RUN_TODAY: Final = {
     r"^(README|docs/QUICKSTART)": "tests/project/test_readme.py runs them",
@@ -37,7 +39,6 @@ NOT_RUN_TODAY: Final = {
 
 
 class Example(NamedTuple):
-    version: str
     page: str  # The file's path in the repository.
     language: str
     text: str
@@ -51,17 +52,27 @@ def git(*arguments: str) -> str:
     try:
         return subprocess.check_output(["git", *arguments], cwd=ROOT, text=True)
     except (OSError, subprocess.CalledProcessError):
-        pytest.skip("not a full clone: the earlier releases are not here")
+        pytest.skip("not a full clone: the last release is not here")
 
 
 @cache
-def all_examples() -> tuple[Example, ...]:
-    """Return the code blocks of all releases, oldest release first and in page order."""
+def released_pages() -> dict[str, str]:
+    """Return the text of each page of the last release's user docs, by its path."""
+    paths = filter(_PAGE.fullmatch, git("ls-tree", "-r", "--name-only", _COMMIT).split())
+    return {
+        path: git("show", f"{_COMMIT}:{path}")
+        for path in paths
+        if not re.match(_FOR_DEVELOPERS, path)
+    }
+
+
+@cache
+def released_examples() -> tuple[Example, ...]:
+    """Return the code blocks of the last release, in page order."""
     return tuple(
-        Example(version, page, language, textwrap.dedent(text))
-        for version, (commit, _) in RELEASED.items()
-        for page in filter(_PAGE.fullmatch, git("ls-tree", "-r", "--name-only", commit).split())
-        for _, language, text in _BLOCK.findall(git("show", f"{commit}:{page}"))
+        Example(page, language, textwrap.dedent(text))
+        for page, source in released_pages().items()
+        for _, language, text in _BLOCK.findall(source)
     )
 
 
@@ -69,7 +80,7 @@ def all_examples() -> tuple[Example, ...]:
 def todays_examples() -> tuple[Example, ...]:
     pages = ("README.md", "deploy/README.md", *(f"docs/{p.name}" for p in ROOT.glob("docs/*.md")))
     return tuple(
-        Example("today", page, language, textwrap.dedent(text))
+        Example(page, language, textwrap.dedent(text))
         for page in sorted(pages)
         for _, language, text in _BLOCK.findall((ROOT / page).read_text())
     )
@@ -80,26 +91,16 @@ def example_files(folder: str) -> dict[str, str]:
     return {path.name: path.read_text() for path in (ROOT / "examples" / folder).glob("*.*")}
 
 
-def released_example_files() -> list[Example]:
-    """Return the programs in the subfolders of examples/, for each release."""
-    return [
-        Example(version, path, path.rpartition(".")[2], git("show", f"{commit}:{path}"))
-        for version, (commit, _) in RELEASED.items()
-        for path in git("ls-tree", "-r", "--name-only", commit, "examples").split()
-        if path.count("/") == 2
-    ]
+def released_example_files() -> dict[str, str]:
+    """Return the source of each program in the last release's subfolders of examples/, by path."""
+    paths = git("ls-tree", "-r", "--name-only", _COMMIT, "examples").split()
+    return {path: git("show", f"{_COMMIT}:{path}") for path in paths if path.count("/") == 2}
 
 
-def on_page(version: str, page: str) -> list[Example]:
-    return [each for each in all_examples() if (each.version, each.page) == (version, page)]
+def released_on_page(page: str) -> list[Example]:
+    return [each for each in released_examples() if each.page == page]
 
 
 def matches(pattern: str, example: Example) -> bool:
     """Search for the pattern in a line "PAGE LANGUAGE" followed by the example's text."""
     return bool(re.search(pattern, f"{example.page} {example.language}\n{example.text}", re.DOTALL))
-
-
-def released_recipes(version: str) -> dict[str, str]:
-    """Return a release's redis-py recipes, keyed by the file name in their first line."""
-    recipes = (e for e in all_examples() if e.version == version and matches(RECIPES, e))
-    return {each.text.split()[1]: each.text for each in recipes}

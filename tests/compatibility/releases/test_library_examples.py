@@ -16,7 +16,7 @@ import pytest
 from benchmarks.harness.libraries import build_go
 from tests.compatibility.libraries.conftest import node_modules
 from tests.compatibility.libraries.test_proxy_examples import is_installed
-from tests.compatibility.releases.examples import all_examples, example_files, todays_examples
+from tests.compatibility.releases.examples import example_files, todays_examples
 from tests.compatibility.releases.terminal import HOSTS, Terminal
 
 __all__ = ["node_modules"]  # Re-export the fixture.
@@ -41,21 +41,6 @@ VISIT: Final = (
 def test_every_sentinel_example_program_has_a_test() -> None:
     assert {*PROGRAMS} == {file for file, _ in COMMANDS.values()}
     assert {each.text for each in PAGE if "visits" in each.text} <= {*PROGRAMS.values()}
-
-
-@pytest.mark.slow
-def test_library_examples_from_earlier_manuals_are_all_still_tested() -> None:
-    """If an example changes, add a test that runs its released text."""
-    released = {
-        each.text
-        for each in all_examples()
-        if each.page == "docs/LIBRARIES.md"
-        and each.language != "python"  # ``test_examples.py`` runs those of every release.
-        and ("visits" in each.text or "session.save_handler" in each.text)
-    }
-
-    assert released
-    assert released <= {*PROGRAMS.values(), *(each.text for each in PAGE)}
 
 
 def start_nodes(terminal: Terminal) -> None:

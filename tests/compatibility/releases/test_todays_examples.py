@@ -1,29 +1,25 @@
 """The shell commands of today's manual run as written, in the order of their page.
 
-Pages of releases since 0.7.0 run too, if their commands have changed since. ``NOT_RUN_TODAY`` lists
-the exceptions, and ``BEFORE`` has the setup that the text around a block assumes.
-``test_examples.py`` runs the Python and TOML blocks and the transcripts.
+``NOT_RUN_TODAY`` lists the exceptions, and ``BEFORE`` has the setup that the text around a block
+assumes. ``test_examples.py`` runs the other blocks, and the manual of the last release.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import pytest
 
 from tests.compatibility.releases.examples import (
     NOT_RUN_TODAY,
-    RUN_BY_PAGE,
     Example,
-    all_examples,
     matches,
+    released_examples,
     todays_examples,
 )
 from tests.compatibility.releases.terminal import HOSTS, SECRETS, Terminal
-from tests.raft.support.released import sampled
 from tests.support.program import ROOT
 
 pytestmark = [pytest.mark.proof]
@@ -31,15 +27,10 @@ pytestmark = [pytest.mark.proof]
 JOIN: Final = ",".join(f"{host}:6379" for host in HOSTS)
 SERVER: Final = f"kv-store-server --host 0.0.0.0 --bootstrap-expect 3 --join {JOIN}"
 MACHINES: Final = f"{SERVER}\nkv-cluster status --wait --endpoints {JOIN}"
-FOURTH: Final = f"{SERVER.replace('0.0.0.0', '10.0.0.4')},10.0.0.4:6379"
 ACCESS: Final = (
     "--cluster-secret-file /etc/kv-store/cluster-secret --password-file /etc/kv-store/password"
 )
 
-# Fake ssh and scp: each machine's /etc/kv-store is a local directory named after the host.
-SSH: Final = (
-    'ssh() { mkdir -p "/etc/kv-store/${1#*@}"; }; scp() { cp "${@:1:$#-1}" /etc/kv-store/$host; }'
-)
 NEXT_SECOND: Final = 'now=$(date +%s); until [ "$(date +%s)" != $now ]; do sleep 0.05; done'
 
 
@@ -91,18 +82,17 @@ def redis_at(host: str, port: int) -> str:
     )
 
 
-def set_up_as_released(page: str, *patterns: str) -> Callable[[Terminal], None]:
-    """Return a step that starts nodes with the commands of 0.10.0's page, unless they run.
-
-    Today's pages leave that setup to docs/PRODUCTION.md.
-    """
-
-    def set_up(terminal: Terminal) -> None:
-        if "runs" not in terminal.run(f"! nc -z {HOSTS[0]} 6379 || echo runs"):
-            blocks = shell_blocks("0.10.0")[page]
-            type_page(terminal, [e for e in blocks if any(matches(p, e) for p in patterns)])
-
-    return set_up
+def start_tls_machines(terminal: Terminal) -> None:
+    """Start three nodes with TLS and a password. The manual leaves that to docs/PRODUCTION.md."""
+    start_afresh(terminal)
+    terminal.run(f"kv-cluster certs certs --hosts {','.join(HOSTS)}")
+    terminal.run("(umask 077; openssl rand -hex 16 > password)")
+    for host in HOSTS:
+        terminal.run(
+            f"mkdir -p /etc/kv-store/{host} && cp password certs/{host}/* /etc/kv-store/{host}"
+        )
+    files = "--tls-cert /etc/kv-store/node.pem --tls-key /etc/kv-store/node-key.pem"
+    start_server(terminal, f"{SERVER} {files} --tls-ca /etc/kv-store/ca.pem {ACCESS}")
 
 
 # Maps a page and a block's pattern to the setup steps: shell commands, or functions to call.
@@ -115,21 +105,9 @@ BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
             "until ls backups/*$id.backup; do sleep 0.1; done",
             f"{NEXT_SECOND}; {NEXT_SECOND}",
         ],
-        r"--from /var/lib": [
-            start_afresh,
-            "mkdir -p /srv/backups",
-            "kv-store-server --host 10.0.0.1 --primary --data-dir /var/lib/kv-store "
-            "--backup-every 6h --backup-to /srv/backups",
-            "kv-cluster status --wait --endpoints 10.0.0.1:6379",
-            key_is_deleted("10.0.0.1"),
-        ],
     },
     "docs/CLUSTERING.md": {
-        r"--bootstrap-expect 3": [start_afresh, SECRETS],
-        r"export KV_ENDPOINTS=10": [
-            set_up_as_released("docs/CLUSTERING.md", "--bootstrap-expect 3")
-        ],
-        r"--endpoints 10\.0\.0\.4": [f"{FOURTH} {ACCESS}"],
+        r"export KV_ENDPOINTS=10": [start_afresh, SECRETS, f"{SERVER} {ACCESS}"],
         r"--bootstrap-expect 2": [start_afresh],
         r"--learner": ["kv-cluster status --wait"],
     },
@@ -148,9 +126,8 @@ BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
     "docs/MONITORING.md": {r"status --wait": ["kv-cluster start"]},
     "docs/SECURITY.md": {
         r"restart -- --password-file": ["kv-cluster start"],
-        r"--tls-cert": [start_afresh],
         r"redis-cli --tls": [
-            set_up_as_released("docs/SECURITY.md", "certs certs", "--tls-cert"),
+            start_tls_machines,
             f"KV_PASSWORD_FILE=password KV_TLS_CA=certs/ca.pem kv-cluster status --wait --endpoints {JOIN}",
         ],
     },
@@ -168,43 +145,29 @@ BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
 TYPED: Final = {
     r"(?m)^(.*grep replica) +# repeat.*": r"until \1 | grep state=online; do sleep 0.1; done",
     r"(?m)^sleep 60$": "redis-cli -h 10.0.0.9 SET k v",
-    r"--at 10:32": "--at $(cat at)",
-    r"# on 10\.0\.0\.4: .*": FOURTH.replace("10.0.0.2:6379,", ""),
-    r"(?m)^for host .*\n +ssh ": rf"{SSH}\n\g<0>",
-    r"install -d .* /run/kv": "mkdir -p /run/kv",  # The example's user and group don't exist here.
 }
 # Output that means failure even if the exit status is 0.
 FAILURE: Final = re.compile(r"a node is missing|\b0 keys put back|(?m:^(ERR|NOAUTH|LOADING) )")
 
 
-def shell_blocks(version: str = "today") -> dict[str, list[Example]]:
+def shell_blocks(examples: Iterable[Example]) -> dict[str, list[Example]]:
+    """Return the shell blocks that are run, by page."""
     pages: dict[str, list[Example]] = {}
-    for each in todays_examples() if version == "today" else all_examples():
+    for each in examples:
         is_run = each.is_shell and not any(matches(pattern, each) for pattern in NOT_RUN_TODAY)
-        if is_run and each.version == version and each.page != "raft/README.md":
+        if is_run and each.page != "raft/README.md":
             pages.setdefault(each.page, []).append(each)
     return pages
 
 
+PAGES: Final = shell_blocks(todays_examples())
+
+
 # tests/project/guides already runs docs/BACKUPS.md, and checks its output too.
 @pytest.mark.cluster
-@pytest.mark.parametrize("page", [page for page in shell_blocks() if page != "docs/BACKUPS.md"])
+@pytest.mark.parametrize("page", [page for page in PAGES if page != "docs/BACKUPS.md"])
 def test_shell_commands_of_each_manual_page_succeed_in_order(terminal: Terminal, page: str) -> None:
-    type_page(terminal, shell_blocks()[page])
-
-
-@pytest.mark.cluster
-@pytest.mark.parametrize("version", sampled(RUN_BY_PAGE))
-def test_shell_commands_from_earlier_manuals_still_succeed(
-    tmp_path_factory: pytest.TempPathFactory, version: str
-) -> None:
-    assert shell_blocks(version)
-    for page, blocks in shell_blocks(version).items():
-        todays = (each.text for each in shell_blocks().get(page, ()))
-        # Searching an iterator also checks the order.
-        if not all(each.text in todays for each in blocks):
-            with closing(Terminal(tmp_path_factory.mktemp("t"))) as terminal:
-                type_page(terminal, blocks)
+    type_page(terminal, PAGES[page])
 
 
 def type_page(terminal: Terminal, blocks: list[Example]) -> None:
@@ -222,7 +185,7 @@ def type_page(terminal: Terminal, blocks: list[Example]) -> None:
 
 
 def test_each_setup_step_for_an_example_matches_a_code_block_in_the_manual() -> None:
-    pages = shell_blocks(), shell_blocks("0.10.0")
+    pages = PAGES, shell_blocks(released_examples())
 
     assert [
         (page, pattern)

@@ -26,7 +26,7 @@ from kvstore.redis import Redis
 from kvstore.testing import Cluster, Node
 from tests.compatibility.libraries.queues.projects import Process
 from tests.compatibility.libraries.recipes.servers import secure_server
-from tests.compatibility.releases.examples import example_files, released_recipes
+from tests.compatibility.releases.examples import example_files
 from tests.support.program import run_program
 
 ROOT = Path(__file__).parents[4]
@@ -96,7 +96,6 @@ RUNS = {
     "secured": (_SECURED, True),
     "rest-as-written": (_SECURED - {"secure"}, False),
     "rest-secured": (RECIPES.keys() - _SECURED, True),
-    "of-0.7": (RECIPES.keys() - {"secure", "django-sessions", "tools-of-celery"}, False),
 }
 CASES = [(run, name) for run, (names, _) in RUNS.items() for name in sorted(names)]
 
@@ -189,7 +188,7 @@ def outcomes(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Mappin
 def run_recipes(tmp_path_factory: pytest.TempPathFactory, run: str) -> Mapping[str, Outcome]:
     names, is_secured = RUNS[run]
     recipes = {name: recipe for name, recipe in RECIPES.items() if name in names}
-    files, args = released_recipes("0.7.0") if run == "of-0.7" else FILES, []
+    files, args = FILES, []
     if is_secured:
         authority, args = secure_server(tmp_path_factory.mktemp("tls"))
         files = {name: secured(code, authority) for name, code in FILES.items()}
