@@ -127,7 +127,7 @@ class RepeatingReader(Reader):
 
 
 class ReleasedReader(Reader):
-    """Follows an older release's guides. Messages have changed, so most steps need only succeed."""
+    """Follows the last release's guides. Messages may differ, so most steps need only succeed."""
 
     def take(self, step: Step) -> None:
         if step.page == OUTPUTS or re.search(

@@ -26,7 +26,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.cli.manual import pages, search
-from tests.compatibility.releases.examples import git
+from tests.compatibility.releases.examples import released_pages
 from tests.project.guides.machines import ADDRESSES, Machines
 from tests.project.guides.pages import (
     GUIDES,
@@ -45,7 +45,6 @@ from tests.project.guides.reader import (
     RepeatingReader,
     follow_backups_page,
 )
-from tests.raft.support.released import RELEASED
 
 
 @pytest.fixture
@@ -82,13 +81,12 @@ def test_guide_steps_still_work_if_interrupted_and_repeated(reader: Reader, stor
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("story", ["majority", "survivor_alone"])
-def test_commands_in_the_guides_of_release_0_11_0_still_work(
+def test_commands_in_the_guides_of_the_last_release_still_work(
     reader: Reader, tmp_path: Path, story: str
 ):
-    """Those guides predate deploy/nodes.sh, and operators may have kept their shell commands."""
     guides = [tmp_path / page.name for page in GUIDES]
     for page in guides:
-        page.write_text(git("show", f"{RELEASED['0.11.0'].commit}:docs/{page.name}"))
+        page.write_text(released_pages()[f"docs/{page.name}"])
     reader = ReleasedReader(reader.machines, guides)
     reader.set_up_production()
 

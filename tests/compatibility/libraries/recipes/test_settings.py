@@ -79,7 +79,7 @@ def fill(tmp_path_factory):
 
 @pytest.fixture(params=["by-class", "by-settings"])
 def make_app(request):
-    """Return a Celery app factory that follows either the current manual or that of 0.7.0."""
+    """Return a Celery app factory that uses either our class ``Celery``, or only settings."""
 
     def make_app(url, **settings):
         settings = {"broker_url": url, "result_backend": url, **settings}
