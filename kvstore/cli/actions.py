@@ -196,8 +196,10 @@ def _run_on_one_node(manager: ClusterManager, options: argparse.Namespace) -> No
 
 
 def _has_no_cluster(manager: ClusterManager) -> bool:
-    """Whether the data directory has no cluster, and no node answers at its ports either."""
-    return not manager.is_founded and not any(node.role for node in manager.status().nodes)
+    """Whether the data directory has no cluster, and no node runs or answers at its ports either."""
+    return not manager.is_founded and not any(
+        node.role or node.alive for node in manager.status().nodes
+    )
 
 
 def _restore(manager: ClusterManager, options: argparse.Namespace) -> None:

@@ -42,6 +42,7 @@ pytestmark = [pytest.mark.proof]
 # An example belongs to the first pattern, in NOT_RUN and then GROUPS, that ``matches`` it.
 NOT_RUN: Final = {
     r"-m pytest|pip install (-q )?\.\n": "tests/project/test_readme.py and tests/project/test_packaging.py install",
+    r"\.venv/bin/python kv_store_server\.py": "needs three terminals; tests/project/test_readme.py opens them",
     r"docker ": "needs a container engine",
     r"^docs/QUICKSTART.md text\n": "the output of a command",
     r"^\S+ javascript": "needs npm; tests/compatibility/libraries has ioredis",

@@ -504,7 +504,8 @@ def test_manager_says_why_a_path_argument_is_unusable(
     monkeypatch.chdir(tmp_path)  # The real working directory may contain a cluster.
     (tmp_path / "file").touch()
     os.mkfifo(tmp_path / "pipe")
-    ports = ["--base-port", str(make(nodes=1).base_port)]
+    needs_cluster = not action.startswith(("certs", "verify"))
+    ports = ["--base-port", str(make(nodes=1).base_port)] if needs_cluster else []
 
     argv = ["--action", *action.replace("DIR", str(tmp_path)).split(), *ports]
 
@@ -601,8 +602,9 @@ def test_manager_reports_a_connection_closed_without_an_answer():
         parse_reply(b"")
 
 
-def test_status_table_omits_columns_without_data(make, capsys):
+def test_status_table_omits_columns_without_data(make, capsys, monkeypatch):
     cluster = make(nodes=1)
+    monkeypatch.setattr("cluster_manager.ClusterManager.check_founded", lambda _: None)
 
     assert main(["--action", "status", *map(str, cluster.layout_args)]) == 1
 
@@ -762,7 +764,6 @@ def test_cluster_monitor_does_not_restart_a_node_that_was_stopped_on_purpose(mak
         (["stop", ""], "stop needs [NAME]"),
         (["remove", "n", "--learner"], "remove has no --learner: it goes with add"),
         (["--action", "move", "u", "--back", "--dry-run"], "not allowed with"),
-        (["--action", "verify"], "verify needs FILE"),
         (["--action", "restore", "--force"], "restore needs FILE, or --at TIME"),
         (["--action", "restore", "--from", "f", "--keys", "*"], "--keys and --to go with --at"),
         (
