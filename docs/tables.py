@@ -55,7 +55,7 @@ _GROUPS: Final = {
     "geo": "geospatial data: places nearby",
     "bitmap": "bits and small integers",
     "hyperloglog": "count distinct elements",
-    "transactions": "[transactions](#transactions)",
+    "transactions": "[transactions](#transactions-multi-exec-and-watch)",
     "scripting": "[Lua scripts and functions](#lua-scripts-and-functions)",
     "pubsub": "[pub/sub](#pubsub-and-keyspace-notifications), [change feed](#change-feed)",
     "session": "exactly-once writes",

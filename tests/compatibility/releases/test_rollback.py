@@ -16,7 +16,7 @@ from typing import Final
 import pytest
 
 from kvstore.version import OLDEST_PEER, PROGRAM
-from tests.compatibility.releases.examples import git, on_page, todays_examples
+from tests.compatibility.releases.examples import git, released_examples, todays_examples
 from tests.compatibility.releases.terminal import HOSTS, Terminal
 from tests.raft.support.released import LAST_RELEASE, RELEASED
 from tests.support.processes.cluster import eventually
@@ -78,7 +78,7 @@ def modules_on(terminal: Terminal, host: str) -> set[str]:
     ("version", "manual", "is_finished"),
     [
         (LAST_RELEASE, "today", False),
-        pytest.param(LAST_RELEASE, "0.11.0", True, marks=pytest.mark.exhaustive),
+        pytest.param(LAST_RELEASE, "released", True, marks=pytest.mark.exhaustive),
         pytest.param(OLDEST_PEER.version, "today", True, marks=pytest.mark.exhaustive),
     ],
 )
@@ -86,11 +86,9 @@ def test_upgrade_is_rolled_back_with_the_commands_of_the_manual(
     terminal: Terminal, version: str, manual: str, is_finished: bool
 ) -> None:
     commit, old_level = RELEASED[version]
-    examples = todays_examples() if manual == "today" else on_page(manual, PAGE)
+    examples = todays_examples() if manual == "today" else released_examples()
     blocks = (each.text for each in examples if each.page == PAGE)
     upgrade, finish, rollback = (text for text in blocks if text.startswith("deploy"))
-    # The manual of 0.11.0 defines ``deploy`` as a shell function, which the rollback needs too.
-    function = upgrade.rpartition("deploy HEAD")[0]
     (terminal.directory / "deploy").symlink_to(ROOT / "deploy")
     rollback = re.sub(r"\b[0-9a-f]{8}\b", commit, rollback)
     count = 0
@@ -116,7 +114,7 @@ def test_upgrade_is_rolled_back_with_the_commands_of_the_manual(
     terminal.run(f"{upgrade}kv-cluster failover {HOSTS[0]}-6379 --endpoints {JOIN}")
     check(PROGRAM.version, PROGRAM.version, version, level=old_level)
 
-    terminal.run(function + rollback)
+    terminal.run(rollback)
     check(version, version, version, level=old_level)
     assert modules_on(terminal, HOSTS[0]) == modules_on(terminal, HOSTS[2])
 
