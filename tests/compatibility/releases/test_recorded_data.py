@@ -42,7 +42,7 @@ def earlier(
     unpack(request.param, data_dir)
     record = data_dir / "cluster.json"
     record.write_text(record.read_text().replace(str(PORT), str(find_free_ports(1)[0])))
-    manager = ClusterManager(base_port=None, data_dir=data_dir)
+    manager = ClusterManager(base_port=None, data_dir=data_dir, server_args=[])
     try:
         manager.start(report=lambda _: None)
         yield request.param, manager.addresses[0]
