@@ -283,23 +283,30 @@ def test_last_release_is_upgraded_and_rolled_back(new_release):
     counter.finish()
 
 
-def test_helm_release_of_0_9_0_is_upgraded_in_place_and_gets_tls(new_release):
+def test_helm_release_of_level_10_is_stopped_and_upgraded_and_gets_tls(new_release):
     release = new_release
     values = {"image": "kv-store:0.9.0", "users": {"rules": ["user app on >one ~app:* +@all"]}}
     release.shell(f"helm install kv {unpack_chart(release, '0.9.0')} -f -", json.dumps(values))
     release.await_rollout()
-    counter = release.start_counter()
+    release.ask("kv-0", "SET counter 1000")
 
     def lasting():
         claims = [each["metadata"]["uid"] for each in release.store.get("pvc")["items"]]
         address = release.store.get("service kv-store")["spec"]["clusterIP"]
         return claims, address, release.store.secret("kv-store"), release.status()["cluster_id"]
 
-    before = lasting()
+    before, pods = lasting(), release.uids()
 
+    assert "--replicas=0" in release.upgrade("--set image=kv-store", fails=True)
+    assert release.uids() == pods
+
+    release.shell(operation("too old"))
+    wait_until(lambda: not release.pods(), "the pods are gone")
     release.upgrade("--set image=kv-store")
     release.assert_voters()
+    counter = release.start_counter()
 
+    assert counter.first == 1000
     assert {*release.images().values()} == {"kv-store"}
     assert lasting() == before
     assert logs_in(release, "kv-0", "one", "app")
