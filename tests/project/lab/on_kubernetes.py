@@ -297,7 +297,9 @@ def test_helm_release_of_level_10_is_stopped_and_upgraded_and_gets_tls(new_relea
 
     before, pods = lasting(), release.uids()
 
-    assert "--replicas=0" in release.upgrade("--set image=kv-store", fails=True)
+    release.upgrade("--set image=kv-store", fails=True)
+
+    assert "--replicas=0" in release.shell("kubectl logs job/kv-before-upgrade")
     assert release.uids() == pods
 
     release.shell(operation("too old"))
