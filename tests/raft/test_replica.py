@@ -509,7 +509,7 @@ def test_snapshot_of_a_newer_protocol_is_refused_with_its_version_number(
 def test_follower_rejects_every_request_if_forwarding_is_off(
     factory: ReplicaFactory,
 ) -> None:
-    """Programs written for 0.5.0 rely on NotLeaderError to find the leader."""
+    """The program then relies on NotLeaderError to find the leader."""
     leader, _ = factory.bootstrapped(forward=False)
     follower, words = factory.start(1, forward=False)
     admit(leader, factory.addresses[1], 2)

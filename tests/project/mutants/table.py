@@ -1254,7 +1254,7 @@ MUTANTS: Final = (
         "        return self._wanted_round\n",
         "        return self._wanted_round - 1\n",
         "tests/raft/core/test_thesis_rules.py::test_read_waits_for_a_heartbeat_round_that_started_after_it_arrived",
-        seed=10,
+        seed=44,
     ),
     Mutant(
         "read-round-not-awaited",
@@ -1280,7 +1280,7 @@ MUTANTS: Final = (
         "        return self.is_enabled and self._clock() < self._wait_until_s\n",
         "        return False\n",
         "tests/raft/test_node.py::test_new_leader_refuses_requests_until_the_old_lease_expires",
-        seed=16,
+        seed=19,
     ),
     Mutant(
         "lease-too-long",
@@ -1323,7 +1323,7 @@ MUTANTS: Final = (
         "        may_change = self.committed_in_own_term and self.membership_is_settled\n",
         "        may_change = self.membership_is_settled\n",
         "tests/raft/core/test_membership_changes.py::test_new_leader_must_commit_an_entry_before_it_changes_the_membership",
-        seed=5,
+        seed=4,
     ),
     Mutant(
         "members-changed-twice-at-once",
@@ -1722,7 +1722,7 @@ MUTANTS: Final = (
         "            if crc32(payload) != payload_crc:\n",
         "            if len(payload) != length:\n",
         "tests/raft/storage/test_wal_damage.py::test_wal_recovery_durably_truncates_a_torn_tail_before_new_appends",
-        seed=161,
+        seed=8,
     ),
     Mutant(
         "log-damage-taken-for-a-tear",
@@ -2607,7 +2607,7 @@ MUTANTS: Final = (
         "            lost[-1].commands = lost[-1].commands[-count:]\n",
         "",
         "tests/raft/requests/test_pending_writes.py::test_only_the_uncommitted_commands_of_a_batch_are_resent",
-        seed=25,
+        seed=9,
     ),
     Mutant(
         "half-done-refused",
@@ -2649,7 +2649,7 @@ MUTANTS: Final = (
         "raft/requests/tracker.py",
         "        self.read_index_client.clear()\n        self._restart_reads(self.reads.take())\n",
         "",
-        seed=10,
+        seed=6,
     ),
     Mutant(
         "result-of-anothers-entry",
@@ -2864,7 +2864,6 @@ MUTANTS: Final = (
         "        self._record_hash = record_hash\n        self.hash = self.recompute_hash()\n",
         "        self._record_hash = record_hash\n",
         "tests/kvstore/state/test_levels.py::test_state_hash_stays_correct_after_a_cluster_upgrade",
-        seed=17,
     ),
     # ---- Redis replicas ----
     Mutant(

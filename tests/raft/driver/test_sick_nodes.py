@@ -110,7 +110,7 @@ def test_follower_with_a_stalled_disk_can_be_configured_not_to_forward_writes(
 def test_follower_with_a_stalled_disk_delays_client_writes_by_default(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Programs written for 0.6.0 do not expect NotLeaderError from a lagging follower."""
+    """By default, a program does not expect NotLeaderError from a lagging follower."""
     trio = make_trio(ENDLESS)
     sick = trio.others(trio.leader())[0]
     core = sick.driver.core

@@ -103,7 +103,7 @@ def test_chunked_command_is_timestamped_when_its_last_chunk_is_sent(
 def test_large_command_is_not_chunked_until_all_members_support_chunks(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """An older version would treat a chunk as corruption."""
+    """A reader of a lower protocol would treat a chunk as corruption."""
     trio = make_trio(ENDLESS)
     leader, follower, _ = trio.servers
 
