@@ -24,7 +24,7 @@ Exit status:
     78    The node's data or its name are wrong for this cluster or host. A restart can't help.
     79    The node was removed from the cluster.
 
-Read on in ``kvstore/connections/connection.py`` for the clients, and in ``raft/node.py`` for the
+Read on in ``kvstore/node/connections/connection.py`` for the clients, and in ``raft/node.py`` for the
 other nodes.
 """
 
@@ -49,27 +49,27 @@ from typing import Final, TypeVar
 # With PYTHONSAFEPATH, Python does not add the script's directory to the path by itself.
 sys.path.append(str(Path(__file__).resolve().parent))
 
-from kvstore.backups.backup_schedule import BackupSchedule
-from kvstore.bootstrap.admin_client import AdminClient
-from kvstore.bootstrap.joining import (
+from kvstore.health.long_steps import Step, StepProgress
+from kvstore.node.backups.backup_schedule import BackupSchedule
+from kvstore.node.bootstrap.admin_client import AdminClient
+from kvstore.node.bootstrap.joining import (
     JoinError,
     enter_cluster,
     joining_member,
     load_or_create_identity,
     wrong_role_error,
 )
-from kvstore.bootstrap.unjoined_listener import UnjoinedNodeListener
-from kvstore.bootstrap.unused_data_dirs import is_locked
-from kvstore.connections.listener import TCPServer
-from kvstore.connections.unix_socket import SocketTakenError, check_socket_file
-from kvstore.daemon import daemon, log_output, start_checks
-from kvstore.daemon.data_access import check_memory_dir_is_ours, make_data_private
-from kvstore.daemon.last_flags import write_last_flags
-from kvstore.daemon.role_log import RoleLog
-from kvstore.execution.executor import answer_admin_request
-from kvstore.health.long_steps import Step, StepProgress
-from kvstore.http.server import HttpServer
-from kvstore.in_place_of_redis.redis_data import (
+from kvstore.node.bootstrap.unjoined_listener import UnjoinedNodeListener
+from kvstore.node.bootstrap.unused_data_dirs import is_locked
+from kvstore.node.connections.listener import TCPServer
+from kvstore.node.connections.unix_socket import SocketTakenError, check_socket_file
+from kvstore.node.daemon import daemon, log_output, start_checks
+from kvstore.node.daemon.data_access import check_memory_dir_is_ours, make_data_private
+from kvstore.node.daemon.last_flags import write_last_flags
+from kvstore.node.daemon.role_log import RoleLog
+from kvstore.node.execution.executor import answer_admin_request
+from kvstore.node.http.server import HttpServer
+from kvstore.node.in_place_of_redis.redis_data import (
     RedisDataError,
     check_redis_files,
     discard_unfinished_load,
@@ -77,15 +77,22 @@ from kvstore.in_place_of_redis.redis_data import (
     load_redis_data,
     with_default_save_points,
 )
-from kvstore.peers.cluster_secret import PeerAuthPolicy, SecretFile, SecretFileError
-from kvstore.persistence.load_progress import loading_reply, own_loading_text, report_load_progress
-from kvstore.persistence.state_db import StateDb
-from kvstore.persistence.state_machine import StoreMachine
-from kvstore.persistence.state_schema import StateDbError, StateHeader, keep_temporary_files_in
-from kvstore.server_commands import replicated_config
-from kvstore.server_commands.admin_commands import NodeRole, running_step
-from kvstore.server_commands.advertised_master import MasterAdvertiser
-from kvstore.service.service import Service
+from kvstore.node.peers.cluster_secret import PeerAuthPolicy, SecretFile, SecretFileError
+from kvstore.node.persistence.load_progress import (
+    loading_reply,
+    own_loading_text,
+    report_load_progress,
+)
+from kvstore.node.persistence.state_db import StateDb
+from kvstore.node.persistence.state_machine import StoreMachine
+from kvstore.node.persistence.state_schema import StateDbError, StateHeader, keep_temporary_files_in
+from kvstore.node.server_commands import replicated_config
+from kvstore.node.server_commands.admin_commands import NodeRole, running_step
+from kvstore.node.server_commands.advertised_master import MasterAdvertiser
+from kvstore.node.service.service import Service
+from kvstore.node.watchdog.dependency_checks import DependencyChecks
+from kvstore.node.watchdog.user_files import UserFiles
+from kvstore.node.watchdog.watchdog import HealthChecks
 from kvstore.settings.address import Address
 from kvstore.settings.config import (
     EXIT_CONFIG,
@@ -97,8 +104,8 @@ from kvstore.settings.config import (
 from kvstore.settings.container import exec_other_program
 from kvstore.settings.parsing import CHECK_FLAG, kubernetes_service_variables, parse_settings
 from kvstore.settings.passwords import PasswordFileError
-from kvstore.state.memory_budget import cache_bytes, default_limit_bytes, use_one_malloc_arena
-from kvstore.state.store import KeyValueStore
+from kvstore.store.state.memory_budget import cache_bytes, default_limit_bytes, use_one_malloc_arena
+from kvstore.store.state.store import KeyValueStore
 from kvstore.system.host_checks import (
     clamp_settings_to_host,
     foreign_files_hint,
@@ -112,9 +119,6 @@ from kvstore.system.process_arguments import hide_secrets
 from kvstore.system.sd_notify import notify, show_status
 from kvstore.text import manual_links
 from kvstore.version import OLDEST_PEER, PROGRAM
-from kvstore.watchdog.dependency_checks import DependencyChecks
-from kvstore.watchdog.user_files import UserFiles
-from kvstore.watchdog.watchdog import HealthChecks
 from raft.apply.witness import WitnessMachine
 from raft.core.config import NodeConfig
 from raft.core.errors import RaftError, StateError

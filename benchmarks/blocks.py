@@ -14,12 +14,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from kvstore.data.engine.value_types import SORTED_SET
-from kvstore.data.zset.sorted_set import SortedSet
-from kvstore.persistence.state_db import StateDb
-from kvstore.persistence.state_schema import StateHeader
-from kvstore.state.entry_payload import encode_payload
-from kvstore.state.store import KeyValueStore
+from kvstore.node.persistence.state_db import StateDb
+from kvstore.node.persistence.state_schema import StateHeader
+from kvstore.store.data.engine.value_types import SORTED_SET
+from kvstore.store.data.zset.sorted_set import SortedSet
+from kvstore.store.state.entry_payload import encode_payload
+from kvstore.store.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 
 MILLION: Final = 1_000_000

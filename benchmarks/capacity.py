@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 from benchmarks.harness.command_tables import Figures
 from benchmarks.harness.doc_tables import load_results, markdown_table
-from kvstore.commands.registry import COMMANDS
+from kvstore.store.commands.registry import COMMANDS
 
 # Below this usec_per_call, a command's time is mostly that of any request.
 LONG_US_MIN: Final = 10

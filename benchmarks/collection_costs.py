@@ -46,8 +46,8 @@ from benchmarks.harness.systems import (
     scratch_directory,
     wait_until,
 )
-from kvstore.persistence.state_db import StateDb
-from kvstore.persistence.state_schema import StateHeader
+from kvstore.node.persistence.state_db import StateDb
+from kvstore.node.persistence.state_schema import StateHeader
 
 
 class DataType(NamedTuple):

@@ -43,7 +43,7 @@ class Heuristic(NamedTuple):
 
 _POLICY: Final = "raft/core/replication_policy.py"
 _DRIVER: Final = "raft/driver/driver.py"
-_BLOCKED_CLIENTS: Final = "kvstore/feeds/blocking/blocked_clients.py"
+_BLOCKED_CLIENTS: Final = "kvstore/node/feeds/blocking/blocked_clients.py"
 
 HEURISTICS: Final = (
     Heuristic("nothing", _DRIVER, {}, [loads.sets(1), loads.jobs(1)]),
@@ -61,7 +61,7 @@ HEURISTICS: Final = (
     ),
     Heuristic(
         "shared pop acknowledgments",
-        "kvstore/feeds/blocking/pop_acks.py",
+        "kvstore/node/feeds/blocking/pop_acks.py",
         {"ACK_DELAY_S: Final = 0.01": "ACK_DELAY_S: Final = 0.0"},
         [loads.jobs(1), loads.jobs(4)],
     ),
@@ -91,13 +91,13 @@ HEURISTICS: Final = (
     ),
     Heuristic(
         "shared admission of simple commands",
-        "kvstore/execution/routing.py",
+        "kvstore/node/execution/routing.py",
         {"may_skip_admission and (request := _take_simple(": "False and (request := _take_simple("},
         [loads.hash_writes(50, 1), loads.hash_writes(4, 32)],
     ),
     Heuristic(
         "preadmitted calls of scripts",
-        "kvstore/scripts/runner.py",
+        "kvstore/node/scripts/runner.py",
         {"preadmitted_commands(*checked)": "{}"},
         [loads.script_calls(20, 50), loads.script_calls(500, 4)],
     ),
@@ -109,7 +109,7 @@ HEURISTICS: Final = (
     ),
     Heuristic(
         "pacing of saves",
-        "kvstore/persistence/background_work.py",
+        "kvstore/node/persistence/background_work.py",
         {"and self._can_wait():": "and False:"},
         [loads.STEADY],
     ),

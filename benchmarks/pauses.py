@@ -26,8 +26,8 @@ import redis
 
 from benchmarks.blocks import MILLION, new_store, write
 from kvstore.protocol.resp import encode_chunked
-from kvstore.state.entry_payload import encode_payload
-from kvstore.state.store import KeyValueStore
+from kvstore.store.state.entry_payload import encode_payload
+from kvstore.store.state.store import KeyValueStore
 
 _STEP: Final = 1000  # elements that one request adds
 _REPEATS: Final = 3

@@ -12,12 +12,12 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
-from kvstore.commands.registry import COMMANDS
 from kvstore.health.codes import Code
-from kvstore.http import metrics as node_metrics
+from kvstore.node.http import metrics as node_metrics
 from kvstore.proxy import health as proxy_metrics
 from kvstore.settings import redis_directives
 from kvstore.settings.config import GROUPS
+from kvstore.store.commands.registry import COMMANDS
 from kvstore.text.manual_links import MESSAGES_SECTION
 
 DOCS: Final = Path(__file__).resolve().parent

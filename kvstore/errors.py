@@ -7,7 +7,7 @@ Rule 2: ``code`` is the error's code in the plain-text protocol, and ``resp_code
 RESP. Redis clients retry a request by themselves after some codes (MOVED, CLUSTERDOWN, LOADING
 ...), so only definite errors may use those codes.
 
-This module does no I/O. ``kvstore/protocol/resp.py`` and ``kvstore/commands/text_protocol.py``
+This module does no I/O. ``kvstore/protocol/resp.py`` and ``kvstore/store/commands/text_protocol.py``
 encode the errors for the wire.
 """
 

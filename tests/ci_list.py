@@ -30,35 +30,35 @@ IN_CI: Final = {
     "G1: no acknowledged write is lost": """
         cluster/crash_points/test_crash_points.py
         cluster/crash_points/test_power_loss.py
-        kvstore/persistence/test_state_db_damage.py::test_backup_with_a_flipped_bit_or_a_truncated_end_fails_verification
+        kvstore/node/persistence/test_state_db_damage.py::test_backup_with_a_flipped_bit_or_a_truncated_end_fails_verification
         raft/driver
         raft/storage
     """,
     "G2: reads are fresh, and transactions and scripts are atomic, also at a limit": """
         cluster/test_replica_reads.py
-        kvstore/scripts
-        kvstore/scripts/test_scheduler.py::test_concurrent_writes_wait_for_a_script_that_deletes_many_keys
-        kvstore/scripts/test_scheduler.py::test_script_reruns_after_a_conflicting_concurrent_write
+        kvstore/node/scripts
+        kvstore/node/scripts/test_scheduler.py::test_concurrent_writes_wait_for_a_script_that_deletes_many_keys
+        kvstore/node/scripts/test_scheduler.py::test_script_reruns_after_a_conflicting_concurrent_write
         cluster/limits
     """,
     "G3: there is no split brain": """
         cluster/test_cut_off_node.py
-        kvstore/bootstrap/test_bootstrap_matrix.py
+        kvstore/node/bootstrap/test_bootstrap_matrix.py
         raft/test_node.py
     """,
     "G4: errors are clear, and a retry is applied once": """
         cluster/test_sessions.py
         cluster/test_three_nodes.py
-        kvstore/execution/test_resume.py
+        kvstore/node/execution/test_resume.py
         raft/requests
     """,
     "G5: an expired key never comes back": """
         cluster/test_cluster_time.py
-        kvstore/state/test_levels.py
+        kvstore/store/state/test_levels.py
     """,
     "G6: all nodes have the same data": """
-        kvstore/persistence
-        kvstore/state
+        kvstore/node/persistence
+        kvstore/store/state
         raft/test_halt.py
     """,
     "G7: failover is automatic and quick": """
@@ -68,9 +68,9 @@ IN_CI: Final = {
     "G8: bad input does no harm": """
         fuzzing/test_fuzzing.py
         kvstore/protocol
-        kvstore/connections
-        kvstore/execution
-        kvstore/http
+        kvstore/node/connections
+        kvstore/node/execution
+        kvstore/node/http
         raft/transport
     """,
     "G9: upgrades, restores and other routine operations lose no data": """
@@ -82,7 +82,7 @@ IN_CI: Final = {
         simulated/whole_system/test_recovery_recipes.py
     """,
     "G10: nobody without the right does anything": """
-        kvstore/access
+        kvstore/node/access
         cluster/test_security.py
         kvstore/proxy/test_access.py
         kvstore/system/test_other_users.py
@@ -96,11 +96,11 @@ IN_CI: Final = {
         kvstore/redis_client/test_failover.py
     """,
     "G12: a queued job is handed out, whichever node or worker dies": """
-        kvstore/feeds/blocking
+        kvstore/node/feeds/blocking
     """,
     "G13: any node answers for the whole cluster": """
         cluster/test_cluster_query.py
-        kvstore/server_commands
+        kvstore/node/server_commands
     """,
     "G14: a rule holds on every request path": """
         cluster/request_paths
@@ -111,11 +111,11 @@ IN_CI: Final = {
     """,
     "G16: what a client has set or begun holds, or ends with an error": """
         cluster/interrupted_clients
-        kvstore/feeds
+        kvstore/node/feeds
     """,
     "G17: load causes no failure, and no client waits without need": """
         cluster/test_cleanup_pace.py
-        kvstore/overload/test_fairness.py
+        kvstore/node/overload/test_fairness.py
         kvstore/proxy/test_memory.py::test_long_reply_arrives_whole_before_the_proxy_closes
         kvstore/proxy/test_memory.py::test_proxy_keeps_a_long_reply_only_if_it_must_and_only_once
         kvstore/proxy/test_pool_dials.py
@@ -127,14 +127,14 @@ IN_CI: Final = {
         simulated/whole_system/test_seeds.py
     """,
     "G19: a cure does less harm than its trouble, and background work ends": """
-        kvstore/backups
-        kvstore/bootstrap
-        kvstore/connections/test_login_limit.py
-        kvstore/memory
+        kvstore/node/backups
+        kvstore/node/bootstrap
+        kvstore/node/connections/test_login_limit.py
+        kvstore/node/memory
         simulated/whole_system/test_seeds.py
     """,
     "G21: an idle connection costs nothing": """
-        kvstore/connections/test_client_timeouts.py
+        kvstore/node/connections/test_client_timeouts.py
         kvstore/proxy/test_pool.py
     """,
     "G22: no default gives a wrong result, or loses data": """
@@ -143,13 +143,13 @@ IN_CI: Final = {
         kvstore/manager/test_export_import.py::test_import_of_a_file_replaces_keys_only_if_it_is_forced
         kvstore/manager/test_export_import.py::test_resumed_import_keeps_what_others_have_written_meanwhile
         kvstore/manager/test_export_import.py::test_file_is_imported_again_without_force_after_a_bad_line_was_corrected
-        kvstore/scripts/test_scheduler.py::test_redis_log_writes_a_bounded_number_of_lines_to_the_nodes_log
+        kvstore/node/scripts/test_scheduler.py::test_redis_log_writes_a_bounded_number_of_lines_to_the_nodes_log
     """,
     "Commands, files and client libraries work as with Redis": """
         compatibility/redis_replies
         compatibility/redis_files
-        kvstore/data
-        kvstore/data/engine/test_blocks.py::test_storage_for_large_hashes_behaves_like_a_python_dict
+        kvstore/store/data
+        kvstore/store/data/engine/test_blocks.py::test_storage_for_large_hashes_behaves_like_a_python_dict
         compatibility/libraries
     """,
     "The package installs, and the README runs as printed": """
@@ -167,7 +167,7 @@ BEFORE_A_RELEASE: Final = {
     "Other platforms and packages, and third-party programs": """
         kvstore/cli/test_kubernetes_hooks.py
         kvstore/django/test_tasks.py
-        kvstore/feeds/psync/test_real_replica.py
+        kvstore/node/feeds/psync/test_real_replica.py
         kvstore/testing/test_fixtures.py
         compatibility/libraries/queues/test_full_cluster.py
         compatibility/libraries/queues/test_queues.py
@@ -202,19 +202,19 @@ BEFORE_A_RELEASE: Final = {
         cluster/test_tracking.py::test_client_side_caches_keep_no_stale_value_across_a_failover
         kvstore/proxy/test_assumptions.py::test_proxy_disconnects_a_client_whose_script_was_lost_in_a_failover
         kvstore/proxy/test_assumptions.py::test_one_client_cannot_evict_the_scripts_of_another_from_the_proxy
-        kvstore/execution/test_resume_model.py
+        kvstore/node/execution/test_resume_model.py
     """,
     "Further operations on real nodes": """
         kvstore/cli/test_memory.py
         cluster/test_joining.py
         cluster/test_witness.py
         kvstore/system/test_host_checks.py
-        kvstore/persistence/test_small_disks.py
+        kvstore/node/persistence/test_small_disks.py
         kvstore/proxy/test_access.py::test_proxy_and_client_refuse_a_node_below_level_11_and_name_the_step
         kvstore/redis_client/test_discovery.py
         kvstore/redis_client/test_servers.py
-        kvstore/connections/test_server.py::test_nodes_find_each_other_again_after_all_their_ports_change
-        kvstore/connections/test_server.py::test_every_command_listed_in_the_help_text_is_accepted
+        kvstore/node/connections/test_server.py::test_nodes_find_each_other_again_after_all_their_ports_change
+        kvstore/node/connections/test_server.py::test_every_command_listed_in_the_help_text_is_accepted
         kvstore/testing/test_cluster.py
         kvstore/manager/test_backup.py
         kvstore/manager/test_export_import.py
@@ -234,21 +234,21 @@ BEFORE_A_RELEASE: Final = {
     """,
     "Large data, memory, and long sweeps": """
         kvstore/client/test_processes.py::test_interrupt_at_any_point_of_a_client_write_leaks_nothing
-        kvstore/data/engine/test_block_strings.py
-        kvstore/data/engine/test_blocks.py
-        kvstore/data/engine/test_bulk_load.py
-        kvstore/bootstrap/test_bootstrap_matrix.py::test_exactly_one_node_bootstraps_in_any_order_of_events
+        kvstore/store/data/engine/test_block_strings.py
+        kvstore/store/data/engine/test_blocks.py
+        kvstore/store/data/engine/test_bulk_load.py
+        kvstore/node/bootstrap/test_bootstrap_matrix.py::test_exactly_one_node_bootstraps_in_any_order_of_events
         kvstore/proxy/test_feedback_loop.py
         kvstore/proxy/test_memory.py
         kvstore/redis_client/test_interruptions.py
-        kvstore/scripts/test_scheduler.py
-        kvstore/memory/test_eviction_hit_rates.py
-        kvstore/state/test_memory_budget.py
-        kvstore/persistence/test_save_memory.py
-        kvstore/state/test_sessions.py::test_memory_estimate_for_10000_sessions_is_within_20_percent_of_rss
-        kvstore/persistence/test_state_db_damage.py
-        kvstore/state/test_store.py::test_million_small_keys_fit_in_the_expected_amount_of_memory
-        kvstore/persistence/test_temporary_files.py
+        kvstore/node/scripts/test_scheduler.py
+        kvstore/node/memory/test_eviction_hit_rates.py
+        kvstore/store/state/test_memory_budget.py
+        kvstore/node/persistence/test_save_memory.py
+        kvstore/store/state/test_sessions.py::test_memory_estimate_for_10000_sessions_is_within_20_percent_of_rss
+        kvstore/node/persistence/test_state_db_damage.py
+        kvstore/store/state/test_store.py::test_million_small_keys_fit_in_the_expected_amount_of_memory
+        kvstore/node/persistence/test_temporary_files.py
         cluster/request_paths/test_reference_cycles.py
         simulated/consensus/test_simulation.py::test_simulation_of_many_seeds_breaks_no_invariant
     """,

@@ -15,15 +15,25 @@ import hashlib
 import os
 import sys
 from collections.abc import Callable, Sequence
+from importlib.util import find_spec
 from typing import Any, Final, NamedTuple
 
-from kvstore.commands.dispatch import COMMAND_FUNCTIONS
-from kvstore.data.engine.keyspace import Keyspace
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch, encode_payload
-from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
+
+# The last release has no packages ``store`` and ``node``.
+HAS_STORE_PACKAGE: Final = find_spec("kvstore.store") is not None
+if HAS_STORE_PACKAGE:
+    from kvstore.store.commands.dispatch import COMMAND_FUNCTIONS
+    from kvstore.store.data.engine.keyspace import Keyspace
+    from kvstore.store.state.entry_payload import NO_ENVELOPE, encode_batch, encode_payload
+    from kvstore.store.state.store import KeyValueStore
+else:
+    from kvstore.commands.dispatch import COMMAND_FUNCTIONS
+    from kvstore.data.engine.keyspace import Keyspace
+    from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch, encode_payload
+    from kvstore.state.store import KeyValueStore
 
 COUNT: Final = 500  # of each operation
 WARM_UP: Final = 100  # operations, in which CPython specializes its bytecode
@@ -147,7 +157,7 @@ def _stub(name: str) -> Callable[[Keyspace, Argv], Reply]:
 
 
 def _script_batch(loops: int, *, is_first: bool = False) -> list[Argv]:
-    """Return a batch that runs the script once: see ``kvstore/scripts/worker_protocol.py``."""
+    """Return a batch that runs the script once: see ``kvstore/node/scripts/worker_protocol.py``."""
     sha = hashlib.sha1(_SCRIPT).hexdigest().encode()
     scripts = [[sha, _SCRIPT]] if is_first else []
     head = [
@@ -172,7 +182,11 @@ def _script_batch(loops: int, *, is_first: bool = False) -> list[Argv]:
 def call_from_script() -> None:
     """Make COUNT calls between marks. Their commands are stubs for the rest of the process."""
     COMMAND_FUNCTIONS.update({name: _stub(name) for name in _STUB_REPLIES})  # type: ignore[attr-defined]
-    from kvstore.scripts.runner import ScriptRunner  # only now, as it may copy the functions
+    # The runner is imported only now, because it may copy the functions.
+    if HAS_STORE_PACKAGE:
+        from kvstore.node.scripts.runner import ScriptRunner
+    else:
+        from kvstore.scripts.runner import ScriptRunner
 
     def query_server(query: Sequence[Argv]) -> Sequence[Argv]:
         raise AssertionError(f"a command ran in place of its stub, and asked for {query}")

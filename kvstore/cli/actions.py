@@ -11,7 +11,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from kvstore.access.acl_file import is_acl_file
 from kvstore.cli.completion import completion_script
 from kvstore.cli.manual import show_manual
 from kvstore.cli.memory import show_memory
@@ -34,6 +33,7 @@ from kvstore.manager.node_client import current_login, use_cluster_secret
 from kvstore.manager.point_in_time import PointInTimeRestore
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.manager.secret_login import ClusterSecret
+from kvstore.node.access.acl_file import is_acl_file
 from kvstore.settings.config import ConfigError
 from kvstore.settings.endpoints import ENDPOINTS_VARIABLE
 from kvstore.settings.parsing import parse_settings

@@ -1,6 +1,6 @@
 """``kv-cluster memory``: asks a node what fills its memory, and prints the report.
 
-``kvstore/commands/memory_report.py`` builds the report.
+``kvstore/store/commands/memory_report.py`` builds the report.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from rich.text import Text
 
 from kvstore.cli.output import stdout_console
 from kvstore.client.terminal_output import escaped_line, print_text, safe_console
-from kvstore.commands.memory_report import Document, Progress, build_report
 from kvstore.manager.data_nodes import DataNodes
 from kvstore.manager.remote_cluster import ClusterOperator
+from kvstore.store.commands.memory_report import Document, Progress, build_report
 from kvstore.text.units import format_bytes
 
 _NAME_CHARS_MAX: Final = 200  # Tables truncate longer key names. --json shows them in full.

@@ -14,7 +14,7 @@ from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.data.rdb import rdb_file_reader
+from kvstore.store.data.rdb import rdb_file_reader
 
 # Up to Redis 6, the AOF is one file. From Redis 7 on, it is a directory with a base file, which may
 # be in RDB format, and incremental files.

@@ -12,8 +12,6 @@ import itertools
 from collections.abc import Sequence
 from typing import Final
 
-from kvstore.commands.registry import has_write_subcommand, keys_of, lookup, wait_ms
-from kvstore.data.stream.stream_commands import parse_xread
 from kvstore.errors import (
     AnswerForgottenError,
     BadRequestError,
@@ -27,6 +25,8 @@ from kvstore.errors import (
 )
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
+from kvstore.store.commands.registry import has_write_subcommand, keys_of, lookup, wait_ms
+from kvstore.store.data.stream.stream_commands import parse_xread
 
 OPEN_SESSION = [b"SESSION", b"OPEN"]
 _EXEC: Final = encode_request([b"EXEC"])
@@ -37,7 +37,7 @@ class SessionHandle:
     """The client's side of a Raft client session: it gives each write a serial number.
 
     The cluster recognizes a retried write by the session id and that number
-    (``kvstore/state/sessions.py``). All threads of a process share one session.
+    (``kvstore/store/state/sessions.py``). All threads of a process share one session.
     """
 
     def __init__(self, session_id: int) -> None:

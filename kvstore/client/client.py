@@ -67,8 +67,6 @@ from kvstore.client.pool import (
 )
 from kvstore.client.stored import StoredHash, StoredList, StoredSet
 from kvstore.client.watch import Changes
-from kvstore.commands.dispatch import validate
-from kvstore.commands.registry import COMMANDS, TABLE
 from kvstore.errors import (
     BadRequestError,
     BusyError,
@@ -82,6 +80,8 @@ from kvstore.errors import (
 from kvstore.protocol.json_values import json_or_text, text_or_json_bytes
 from kvstore.protocol.replies import Reply
 from kvstore.settings.address import Address
+from kvstore.store.commands.dispatch import validate
+from kvstore.store.commands.registry import COMMANDS, TABLE
 from kvstore.text.manual_links import cluster_command
 
 # One argument of a request, as a caller may write it; text becomes UTF-8.

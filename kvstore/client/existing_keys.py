@@ -13,9 +13,9 @@ from functools import cached_property
 from hashlib import blake2b
 
 from kvstore.client import KVStoreClient
-from kvstore.data.dump import decode_dump
-from kvstore.data.rdb.serialization import RdbValue, canonical_form
 from kvstore.errors import BadRequestError, KVError
+from kvstore.store.data.dump import decode_dump
+from kvstore.store.data.rdb.serialization import RdbValue, canonical_form
 
 FileKey = tuple[int, bytes]  # a database's number, and a key
 

@@ -27,7 +27,8 @@ from kvstore.client.json_fields import (
     parse_whole_number,
     preview,
 )
-from kvstore.data.rdb.serialization import (
+from kvstore.errors import BadRequestError
+from kvstore.store.data.rdb.serialization import (
     ExpiringHashValue,
     HashValue,
     ListValue,
@@ -39,8 +40,7 @@ from kvstore.data.rdb.serialization import (
     StreamEntry,
     StreamValue,
 )
-from kvstore.data.stream.ids import format_id, parse_id
-from kvstore.errors import BadRequestError
+from kvstore.store.data.stream.ids import format_id, parse_id
 
 T = TypeVar("T")
 

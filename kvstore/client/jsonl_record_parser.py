@@ -19,9 +19,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from kvstore.client import json_collections, json_fields
 from kvstore.client.json_fields import all_pairs, preview
-from kvstore.data.rdb.serialization import RdbValue
 from kvstore.errors import BadRequestError
 from kvstore.protocol.json_values import FloatWithSourceText, text_or_json_bytes
+from kvstore.store.data.rdb.serialization import RdbValue
 
 T = TypeVar("T")
 

@@ -11,9 +11,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from kvstore.data.rdb import rdb_file_reader
-from kvstore.data.rdb.file_format import has_rdb_magic
 from kvstore.settings.redis_directives import is_redis_conf
+from kvstore.store.data.rdb import rdb_file_reader
+from kvstore.store.data.rdb.file_format import has_rdb_magic
 from kvstore.text.manual_links import REDIS_CONF, SERVER, cluster_command
 
 _BEGINNING_BYTES: Final = 256

@@ -36,13 +36,13 @@ from kvstore.client.load_input import LoadError as LoadError
 from kvstore.client.load_input import open_input, read_lines
 from kvstore.client.terminal_output import escaped_line, safe_console, safe_printer
 from kvstore.client.value_to_commands import Request, requests_to_set, without_replacing
-from kvstore.data.rdb import rdb_file_reader
-from kvstore.data.rdb.file_format import MAGIC, has_rdb_magic
-from kvstore.data.rdb.serialization import RdbError, RdbValue
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.protocol.replies import Reply
+from kvstore.store.data.rdb import rdb_file_reader
+from kvstore.store.data.rdb.file_format import MAGIC, has_rdb_magic
+from kvstore.store.data.rdb.serialization import RdbError, RdbValue
 from kvstore.system.private_files import open_to_append
 
 LOAD_BATCH_LINES_MAX: Final = 500

@@ -17,9 +17,9 @@ from typing import Final
 
 from kvstore.client.client import UNSUITABLE_COMMANDS, KVStoreClient
 from kvstore.client.pool import NodeConnection
-from kvstore.commands.dispatch import validate
 from kvstore.errors import BadRequestError, KVError, OutcomeUnknownError
 from kvstore.protocol.replies import OK, Argv, Reply, SimpleString
+from kvstore.store.commands.dispatch import validate
 
 TRANSACTION_COMMANDS: Final = frozenset(("WATCH", "UNWATCH", "MULTI", "EXEC", "DISCARD"))
 REPLY_TIMEOUT_S: Final = 10.0

@@ -34,15 +34,6 @@ from kvstore.client.prompt_status import format_status
 from kvstore.client.prompt_transaction import PromptTransaction
 from kvstore.client.subscription import subscribe
 from kvstore.client.terminal_output import escaped, print_error
-from kvstore.commands.ambiguous_lines import SET_OPTIONS, ends_with_expiry
-from kvstore.commands.dispatch import validate
-from kvstore.commands.registry import COMMANDS, redact_secrets, unwrap_session
-from kvstore.commands.text_protocol import (
-    AMBIGUOUS_CAS,
-    PROMPT_ARG,
-    has_option_like_end,
-    split_line,
-)
 from kvstore.errors import (
     AccessError,
     BadRequestError,
@@ -64,6 +55,15 @@ from kvstore.protocol.replies import (
     Reply,
 )
 from kvstore.settings.address import Address
+from kvstore.store.commands.ambiguous_lines import SET_OPTIONS, ends_with_expiry
+from kvstore.store.commands.dispatch import validate
+from kvstore.store.commands.registry import COMMANDS, redact_secrets, unwrap_session
+from kvstore.store.commands.text_protocol import (
+    AMBIGUOUS_CAS,
+    PROMPT_ARG,
+    has_option_like_end,
+    split_line,
+)
 from kvstore.system.private_files import make_private, open_to_append
 from kvstore.text import manual_links
 

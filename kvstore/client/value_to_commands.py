@@ -6,8 +6,9 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Final
 
-from kvstore.data.dump import DUMP_BYTES_MAX, encode_dump
-from kvstore.data.rdb.serialization import (
+from kvstore.errors import TooLargeError
+from kvstore.store.data.dump import DUMP_BYTES_MAX, encode_dump
+from kvstore.store.data.rdb.serialization import (
     HashValue,
     ListValue,
     RdbValue,
@@ -16,8 +17,7 @@ from kvstore.data.rdb.serialization import (
     StreamValue,
     canonical_form,
 )
-from kvstore.data.stream.ids import format_id
-from kvstore.errors import TooLargeError
+from kvstore.store.data.stream.ids import format_id
 
 Request = Sequence[bytes | str | int]
 

@@ -22,12 +22,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, Self, cast
 
 from kvstore.client.pool import JSONValue, NodeConnection, expect_type, seconds_until
-from kvstore.commands.follow_messages import FIELDS_PER_KEY
 from kvstore.errors import ChangesGoneError, KVError, NoPrimaryError
 from kvstore.protocol.json_values import json_or_text
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.settings.address import Address
+from kvstore.store.commands.follow_messages import FIELDS_PER_KEY
 
 # A node sends a progress message every 5 s even if nothing changes. So after this much silence, the
 # watch gives up on the node and tries another.

@@ -5,7 +5,7 @@ applied. If it sends the write again, it may write twice. It also loses the conn
 login, the database, WATCH and an open MULTI. And a node that hangs looks just like a slow request.
 
 **The design.** The client wraps its requests in the ``ONCE`` protocol
-(``kvstore/client_state/batch_session.py`` has the node's side). It sends them in numbered *batches*
+(``kvstore/node/client_state/batch_session.py`` has the node's side). It sends them in numbered *batches*
 that belong to a *session*, and keeps each request until it has read the reply. After a failure it
 connects to another node, restores the connection's state, and sends the unanswered requests again
 with ONCE RESUME. The cluster first commits a *fence*, which keeps the earlier attempt from

@@ -19,7 +19,7 @@ ABORTS_TRANSACTION: Final[Request] = (b"GET", pack(b"GET"))
 
 
 class WatchToken(NamedTuple):
-    """A node's reply to WATCH, which any other node can check (``kvstore/execution/request.py``)."""
+    """A node's reply to WATCH, which any other node can check (``kvstore/node/execution/request.py``)."""
 
     versions: str  # of the watched keys
     position: int | None  # in the cluster's list of created keys; None below level 12

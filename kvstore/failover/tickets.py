@@ -2,7 +2,7 @@
 
 The stopping node ends the subscriber's messages with an error reply that contains the ticket. The
 client treats the ticket as an opaque string, and presents it to the next node.
-``kvstore/feeds/handover.py`` has the nodes' side.
+``kvstore/node/feeds/handover.py`` has the nodes' side.
 """
 
 from __future__ import annotations

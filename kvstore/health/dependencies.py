@@ -4,7 +4,7 @@ Rule 1: packages are optional, so a missing one is a problem only if another nod
 cluster uses it. A cluster that does without Lua altogether is healthy.
 Rule 2: a node of level 11 may report no dependencies, and nothing is concluded from that.
 
-``kvstore/watchdog/dependency_checks.py`` finds out what a node has.
+``kvstore/node/watchdog/dependency_checks.py`` finds out what a node has.
 """
 
 from __future__ import annotations

@@ -13,7 +13,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final, cast
 
-from kvstore.access.acl_file import (
+from kvstore.client import KVStoreClient
+from kvstore.client.login import Login
+from kvstore.errors import ForbiddenError, KVError
+from kvstore.health.cluster_checks import ClusterStatus, describe_unsupported
+from kvstore.health.reports import NodeReport
+from kvstore.manager.node_client import query_node
+from kvstore.node.access.acl_file import (
     NO_ADMINISTRATOR,
     AclFileError,
     AclLine,
@@ -23,17 +29,11 @@ from kvstore.access.acl_file import (
     read_acl_file,
     read_first_users,
 )
-from kvstore.access.users import User, default_user, parse_stored_user
-from kvstore.client import KVStoreClient
-from kvstore.client.login import Login
-from kvstore.commands.registry import lookup
-from kvstore.errors import ForbiddenError, KVError
-from kvstore.health.cluster_checks import ClusterStatus, describe_unsupported
-from kvstore.health.reports import NodeReport
-from kvstore.manager.node_client import query_node
+from kvstore.node.access.users import User, default_user, parse_stored_user
 from kvstore.protocol.arguments import decode_arg, encode_arg
 from kvstore.settings.config import Settings
 from kvstore.settings.passwords import DEFAULT_USER
+from kvstore.store.commands.registry import lookup
 from kvstore.text.progress_reports import ManagerError, Report, pluralize
 
 REPAIR_TIMEOUT_S: Final = 20.0  # for each ACL SETUSER, which may have to wait for an election

@@ -18,7 +18,6 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from kvstore.backups.log_replay import apply_log
 from kvstore.health.long_steps import Step, StepProgress, parse_progress, share_done
 from kvstore.manager.deadline import Deadline, TimeLeft
 from kvstore.manager.node_client import (
@@ -28,14 +27,15 @@ from kvstore.manager.node_client import (
     query_node,
 )
 from kvstore.manager.timestamps import format_time
-from kvstore.persistence.snapshots import (
+from kvstore.node.backups.log_replay import apply_log
+from kvstore.node.persistence.snapshots import (
     read_backup_header,
     read_header,
     read_origin,
     verify_backup,
     verify_backup_checksum,
 )
-from kvstore.persistence.state_schema import StateDbError, StateHeader
+from kvstore.node.persistence.state_schema import StateDbError, StateHeader
 from kvstore.protocol.line_client import REPLY_BYTES_MAX
 from kvstore.settings.address import Address
 from kvstore.system.background_process import in_background, start_module

@@ -6,7 +6,6 @@ import time
 from typing import Any
 
 from kvstore.client.pool import NodeConnection
-from kvstore.commands.registry import full_command_name
 from kvstore.errors import ForbiddenError, KVError
 from kvstore.health.cluster_checks import describe_unsupported
 from kvstore.health.codes import Code
@@ -16,6 +15,7 @@ from kvstore.manager.node_client import current_login
 from kvstore.manager.remote_cluster import COMMAND_TIMEOUT_S, ClusterOperator
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from kvstore.protocol.replies import Argv
+from kvstore.store.commands.registry import full_command_name
 from kvstore.text.manual_links import cluster_command
 from kvstore.text.progress_reports import ManagerError
 from kvstore.version import VERSION

@@ -24,23 +24,23 @@ from io import TextIOWrapper
 from pathlib import Path
 from typing import Final
 
-from kvstore.access.acl_file import is_acl_file
 from kvstore.client import KVStoreClient
 from kvstore.client.aof_detection import find_aof
 from kvstore.client.json_collections import to_json
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, LoadError, load
 from kvstore.client.login import Login
-from kvstore.data.rdb import rdb_file_reader
-from kvstore.data.rdb.file_format import MAGIC, has_rdb_magic
-from kvstore.data.rdb_value_conversion import export_value
 from kvstore.errors import KVError
 from kvstore.manager import acl_users, backups
 from kvstore.manager.migration import redis_import
-from kvstore.persistence.snapshots import load_state_from_db_file
+from kvstore.node.access.acl_file import is_acl_file
+from kvstore.node.persistence.snapshots import load_state_from_db_file
 from kvstore.protocol.json_values import read_json
 from kvstore.settings.address import Address
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.settings.redis_directives import is_redis_conf
+from kvstore.store.data.rdb import rdb_file_reader
+from kvstore.store.data.rdb.file_format import MAGIC, has_rdb_magic
+from kvstore.store.data.rdb_value_conversion import export_value
 from kvstore.text.progress_reports import ManagerError, Report, pluralize
 from raft.storage.disk import create_owner_only_file, sync, sync_directory
 

@@ -4,7 +4,7 @@ A node writes its flags to the file ``last-flags``. Some nodes of level 11 don't
 that file may describe an earlier start. These sources are tried in order:
 
 1. ``last-flags``, if a note in the node's lock file says that it is up to date
-   (``kvstore/daemon/last_flags.py``).
+   (``kvstore/node/daemon/last_flags.py``).
 2. The command line and environment of the node's process, if it is still running.
 
 Otherwise the last start is not known. Nothing here changes a file.
@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 import psutil
 
-from kvstore.daemon.last_flags import (
+from kvstore.node.daemon.last_flags import (
     PORT_FLAGS,
     SHARED,
     SHARED_VARIABLE,

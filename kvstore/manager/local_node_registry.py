@@ -20,17 +20,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, NamedTuple, TextIO
 
-from kvstore.access import open_clusters
-from kvstore.access.acl_file import read_first_users
 from kvstore.client.login import LOGIN_VARIABLES, Login
-from kvstore.daemon.last_flags import (
-    DIRECTIVES,
-    SHARED,
-    SHARED_VARIABLE,
-    flag_name,
-    read_last_flags,
-    select_own_flags,
-)
 from kvstore.manager.acl_users import check_login_to_new_cluster, login_for
 from kvstore.manager.last_start import LastStart, find_last_start, inspect_running_node
 from kvstore.manager.node_client import use_login
@@ -44,6 +34,16 @@ from kvstore.manager.own_flags import (
     usable_settings,
 )
 from kvstore.manager.ports import find_free_ports, is_port_free
+from kvstore.node.access import open_clusters
+from kvstore.node.access.acl_file import read_first_users
+from kvstore.node.daemon.last_flags import (
+    DIRECTIVES,
+    SHARED,
+    SHARED_VARIABLE,
+    flag_name,
+    read_last_flags,
+    select_own_flags,
+)
 from kvstore.settings.address import PORT_MAX, Address
 from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError, Settings
 from kvstore.settings.endpoints import DEFAULT_PORT

@@ -21,8 +21,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from kvstore.daemon.last_flags import PORT_FLAGS, SHARED, flag_name
 from kvstore.manager.last_start import LastStart
+from kvstore.node.daemon.last_flags import PORT_FLAGS, SHARED, flag_name
 from kvstore.settings.config import SETTINGS, ConfigError, Settings
 from kvstore.settings.parsing import (
     flags_set_by_file,

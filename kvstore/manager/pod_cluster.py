@@ -21,7 +21,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from kvstore.access.acl_file import ImportedFile, read_acl_file
 from kvstore.health.cluster_checks import ClusterStatus
 from kvstore.health.reports import NodeReport
 from kvstore.manager.acl_users import revoke_unlisted_by_secret
@@ -29,6 +28,7 @@ from kvstore.manager.deadline import Deadline
 from kvstore.manager.node_client import query_node, use_cluster_secret
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.manager.secret_login import ClusterSecret
+from kvstore.node.access.acl_file import ImportedFile, read_acl_file
 from kvstore.settings.address import Address
 from kvstore.text.progress_reports import ManagerError, Report
 

@@ -1,6 +1,6 @@
 """Point-in-time recovery: ``kv-cluster restore --at``.
 
-``kvstore/backups/point_in_time.py`` rebuilds the data as it was at the requested time. This module
+``kvstore/node/backups/point_in_time.py`` rebuilds the data as it was at the requested time. This module
 then either writes that data as a backup for a new cluster, or copies selected keys into a running
 cluster.
 """
@@ -14,8 +14,19 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-from kvstore.backups.log_replay import transform_backup
-from kvstore.backups.point_in_time import (
+from kvstore.client import KVStoreClient
+from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S
+from kvstore.client.login import Login
+from kvstore.client.pool import expect_type
+from kvstore.client.value_to_commands import Request, requests_to_set
+from kvstore.errors import BadRequestError, KVError, TooLargeError
+from kvstore.manager.backups import check_may_replace
+from kvstore.manager.migration.redis_import import batch_by_size
+from kvstore.manager.recovery_queries import nodes_able_to_restore, reread_confirmed_history
+from kvstore.manager.status_table import format_duration
+from kvstore.manager.timestamps import format_time, local_datetime, parse_time, to_unix_ms
+from kvstore.node.backups.log_replay import transform_backup
+from kvstore.node.backups.point_in_time import (
     BaseBackup,
     ClusterHistory,
     CommitUnconfirmedError,
@@ -25,27 +36,16 @@ from kvstore.backups.point_in_time import (
     find_manual_backups,
     last_backups,
 )
-from kvstore.client import KVStoreClient
-from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S
-from kvstore.client.login import Login
-from kvstore.client.pool import expect_type
-from kvstore.client.value_to_commands import Request, requests_to_set
-from kvstore.data.dump import decode_dump
-from kvstore.data.engine.keyspace import Keyspace
-from kvstore.data.rdb.serialization import RdbValue, canonical_form
-from kvstore.data.rdb_value_conversion import export_value
-from kvstore.errors import BadRequestError, KVError, TooLargeError
-from kvstore.manager.backups import check_may_replace
-from kvstore.manager.migration.redis_import import batch_by_size
-from kvstore.manager.recovery_queries import nodes_able_to_restore, reread_confirmed_history
-from kvstore.manager.status_table import format_duration
-from kvstore.manager.timestamps import format_time, local_datetime, parse_time, to_unix_ms
-from kvstore.persistence.state_schema import StateDbError
+from kvstore.node.persistence.state_schema import StateDbError
 from kvstore.protocol.glob_patterns import compile_glob
 from kvstore.protocol.replies import Reply
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
-from kvstore.state.store import KeyValueStore
+from kvstore.store.data.dump import decode_dump
+from kvstore.store.data.engine.keyspace import Keyspace
+from kvstore.store.data.rdb.serialization import RdbValue, canonical_form
+from kvstore.store.data.rdb_value_conversion import export_value
+from kvstore.store.state.store import KeyValueStore
 from kvstore.text import manual_links
 from kvstore.text.progress_reports import ManagerError, Report, pluralize, silent
 from raft.core.errors import NewerProgramNeededError

@@ -34,7 +34,7 @@ from kvstore.manager.local_node_registry import LocalNode, write_durably
 from kvstore.manager.node_client import LoginError, OverloadedError, query_node, use_login
 from kvstore.manager.own_flags import usable_settings
 from kvstore.manager.ports import is_port_free
-from kvstore.persistence.load_progress import read_load_progress
+from kvstore.node.persistence.load_progress import read_load_progress
 from kvstore.settings.config import ConfigError, Settings
 from kvstore.settings.parsing import parse_settings
 from kvstore.system.host_checks import describe_process

@@ -12,10 +12,10 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from kvstore.backups.point_in_time import ClusterHistory
 from kvstore.health.cluster_checks import ClusterStatus
 from kvstore.manager.node_client import query_node
 from kvstore.manager.status import collect_status, query_nodes
+from kvstore.node.backups.point_in_time import ClusterHistory
 from kvstore.settings.address import Address
 from kvstore.text.manual_links import cluster_command
 from kvstore.text.progress_reports import ManagerError

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.client.login import Login
-from kvstore.peers.cluster_secret import REPAIR_CALLER_ID, parse_secrets
+from kvstore.node.peers.cluster_secret import REPAIR_CALLER_ID, parse_secrets
 from kvstore.settings.address import Address
 from kvstore.settings.passwords import why_unreadable
 from kvstore.text.progress_reports import ManagerError

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from kvstore.bootstrap.unused_data_dirs import unused_data_in
 from kvstore.health.cluster_checks import ClusterStatus
 from kvstore.manager.local_node_registry import LocalNode, LocalNodes
 from kvstore.manager.ports import is_port_free
+from kvstore.node.bootstrap.unused_data_dirs import unused_data_in
 from kvstore.settings.config import PEER_PORT_OFFSET
 from kvstore.system.host_checks import RECORD_NAME, data_dir_of_port_owner, port_owner
 from kvstore.text.manual_links import SERVER_NAME

@@ -256,7 +256,7 @@ def parse_multi_pop(args: Argv, ends: Collection[bytes]) -> MultiPop:
 def parse_database(text: bytes) -> int:
     """Parse a database number below DATABASES_MAX. Raises BadRequestError.
 
-    Whether that database exists depends on the state: see ``kvstore/data/engine/databases.py``.
+    Whether that database exists depends on the state: see ``kvstore/store/data/engine/databases.py``.
     """
     number = parse_int(text)
     if not -(2**31) <= number < 2**31:

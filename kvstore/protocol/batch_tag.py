@@ -1,6 +1,6 @@
 """``BatchTag``: a command's unique id, which keeps a retry from executing the command twice.
 
-``kvstore/client_state/batch_session.py`` tags commands, and ``kvstore/state/batch_sessions.py``
+``kvstore/node/client_state/batch_session.py`` tags commands, and ``kvstore/store/state/batch_sessions.py``
 checks the tags.
 """
 

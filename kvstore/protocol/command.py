@@ -1,6 +1,6 @@
 """``Command``: a valid request that carries its spec, its keys and its parsed options.
 
-``parse_command`` (``kvstore/commands/dispatch.py``) makes a Command when a request arrives. It is a
+``parse_command`` (``kvstore/store/commands/dispatch.py``) makes a Command when a request arrives. It is a
 list of arguments, so any code that takes an argv accepts it. A copy or a slice of it is a plain
 list, and so is a command that was decoded from the log.
 

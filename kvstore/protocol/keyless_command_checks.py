@@ -1,6 +1,6 @@
 """Argument checks for the commands that have no keys.
 
-Each check raises BadRequestError or TooLargeError. ``kvstore/commands/server_command_specs.py``
+Each check raises BadRequestError or TooLargeError. ``kvstore/store/commands/server_command_specs.py``
 assigns the checks to their commands.
 """
 
@@ -110,7 +110,7 @@ def check_once(arities: Mapping[bytes, int], argv: Argv) -> None:
     """Validate the arguments of ONCE.
 
     The numbers of ONCE BATCH and ONCE RESUME are checked in
-    ``kvstore/client_state/batch_session.py`` instead.
+    ``kvstore/node/client_state/batch_session.py`` instead.
     """
     subcommand = argv[1].upper()
     arity = arities.get(subcommand)

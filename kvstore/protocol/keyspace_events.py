@@ -6,7 +6,7 @@ messages. K and E select the channels: ``__keyspace@0__:KEY`` gets the name of t
 those on lists.
 
 This module does no I/O. Commands record their events while they run
-(``kvstore/data/engine/keyspace.py``). ``kvstore/feeds/feeds.py`` publishes the events after the
+(``kvstore/store/data/engine/keyspace.py``). ``kvstore/node/feeds/feeds.py`` publishes the events after the
 commit, in the order of the log.
 """
 

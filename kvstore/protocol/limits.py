@@ -12,7 +12,7 @@ UNAUTHENTICATED_BYTES_MAX: Final = 16 * 1024  # the largest request before a log
 BULK_BYTES_MAX: Final = 512 * 1024 * 1024
 
 # A client that uses ``ONCE BATCH`` sends its requests in batches that it can retry safely
-# (``kvstore/client_state/batch_session.py``). These are the most requests in one batch, and the
+# (``kvstore/node/client_state/batch_session.py``). These are the most requests in one batch, and the
 # most attempts to send one batch.
 SESSION_BATCH_REQUESTS_MAX: Final = 1000
 SESSION_BATCH_ATTEMPTS_MAX: Final = 999

@@ -4,8 +4,8 @@ A *parser* is fed the bytes from a socket as they arrive, and returns the reques
 are complete. The result is the same however the network cut the bytes into pieces. A parser buffers
 at most one incomplete request (or reply) and the last piece that it was fed.
 
-This module does no I/O. Read on in ``kvstore/commands/request_parser.py``,
-``kvstore/protocol/resp.py`` and ``kvstore/commands/text_protocol.py``.
+This module does no I/O. Read on in ``kvstore/store/commands/request_parser.py``,
+``kvstore/protocol/resp.py`` and ``kvstore/store/commands/text_protocol.py``.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The types of requests and replies.
 
-No I/O. ``kvstore/state/store.py`` makes replies; ``kvstore/protocol/resp.py`` and ``kvstore/commands/text_protocol.py`` write them.
+No I/O. ``kvstore/store/state/store.py`` makes replies; ``kvstore/protocol/resp.py`` and ``kvstore/store/commands/text_protocol.py`` write them.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Request parsing follows Redis 7.0's ``readQueryFromClient``, including inline re
 texts. Replies are encoded in RESP2 or RESP3, as the client chose with HELLO. The reply parser reads
 both.
 
-This module does no I/O. Servers use it through ``kvstore/commands/request_parser.py``, and the
+This module does no I/O. Servers use it through ``kvstore/store/commands/request_parser.py``, and the
 client library uses it directly.
 """
 

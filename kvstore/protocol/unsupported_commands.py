@@ -1,6 +1,6 @@
 """Names of the commands and modules of Redis and Valkey that this server does not have.
 
-ACL rules may name them (``kvstore/access/command_rules.py``), and errors explain them. When a command is
+ACL rules may name them (``kvstore/node/access/command_rules.py``), and errors explain them. When a command is
 added to this server, remove it from MISSING_COMMANDS.
 """
 

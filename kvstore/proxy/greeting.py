@@ -1,7 +1,7 @@
 """ONCE PROXY: the first request on each connection to a node, and its reply. No I/O.
 
 It is sent before any login, so that a node of another cluster never gets a password.
-``kvstore/server_commands/once_commands.py`` has the node's side.
+``kvstore/node/server_commands/once_commands.py`` has the node's side.
 """
 
 from __future__ import annotations

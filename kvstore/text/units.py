@@ -1,4 +1,4 @@
-"""Formats durations and sizes for people. ``kvstore/http/page/common.js`` uses the same formats."""
+"""Formats durations and sizes for people. ``kvstore/node/http/page/common.js`` uses the same formats."""
 
 from __future__ import annotations
 

@@ -188,7 +188,7 @@ class ReplicationLog:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             # Write our pid into the lock file. Keep a trailing blank line if there is one, because
-            # the server uses it as a marker (``kvstore/daemon/last_flags.py``).
+            # the server uses it as a marker (``kvstore/node/daemon/last_flags.py``).
             end = "\n\n" if os.pread(fd, 32, 0).endswith(b"\n\n") else "\n"
             os.ftruncate(fd, os.pwrite(fd, f"{os.getpid()}{end}".encode(), 0))
         except BlockingIOError as error:

@@ -9,8 +9,8 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.peers.announcer import Announcer
-from kvstore.watchdog import dependency_checks
+from kvstore.node.peers.announcer import Announcer
+from kvstore.node.watchdog import dependency_checks
 from tests.simulated.whole_system.cluster import PROXY_ADDRESS, Cluster, Node, eventually
 from tests.simulated.whole_system.connections import NO_LOGIN, Connection, Error
 from tests.simulated.whole_system.kernel.processes import own_program

@@ -1,6 +1,6 @@
 """Sessions, which make retried writes run only once, as clients see them on real nodes.
 
-``tests/kvstore/state/test_sessions.py`` tests them in the state machine.
+``tests/kvstore/store/state/test_sessions.py`` tests them in the state machine.
 """
 
 from __future__ import annotations

@@ -49,7 +49,7 @@ def newer_version(directory: Path) -> Path:
             (rf"level={PROGRAM.level},", f"level={level},"),
             (rf'version="{OLDEST_PEER.version}"', f'version="{PROGRAM.version}"'),
         ],
-        "kvstore/data/basic_types/strings.py": [
+        "kvstore/store/data/basic_types/strings.py": [
             (
                 r'@commands.write\("APPEND key value"',
                 rf'@commands.write("APPENDIX key value", "9", level={level})\n\g<0>',

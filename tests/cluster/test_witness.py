@@ -14,12 +14,12 @@ import pytest
 import redis
 
 from cluster_manager import ClusterManager, ManagerError
-from kvstore.backups.backup_state import is_backup_node
 from kvstore.client import KVStoreClient
 from kvstore.errors import BadRequestError, NotPrimaryError
 from kvstore.health.codes import Code
 from kvstore.manager.ports import find_free_ports
 from kvstore.manager.status_table import health_summary
+from kvstore.node.backups.backup_state import is_backup_node
 from kvstore.settings.config import EXIT_CONFIG, ConfigError
 from kvstore.settings.parsing import parse_settings
 from kvstore.text import manual_links

@@ -41,21 +41,16 @@ from pathlib import Path
 from typing import ClassVar, Final, Self, cast
 from unittest.mock import patch
 
-from kvstore.access.access_control import AUTH_THROTTLE_WAIT_S_MAX
-from kvstore.access.command_rules import commands_allowed_by
-from kvstore.access.users import new_user, parse_stored_user, with_rules
-from kvstore.commands.dispatch import validate
-from kvstore.commands.request_parser import RequestParser
-from kvstore.commands.text_protocol import encode_line, value_to_json
-from kvstore.data.engine.execution_context import ExpiredKeysError
-from kvstore.data.rdb.crc64 import crc64
 from kvstore.errors import KVError
 from kvstore.failover.errors import LinkError
 from kvstore.manager.ports import find_free_ports
-from kvstore.persistence import snapshots
-from kvstore.persistence.snapshots import verify_backup
-from kvstore.persistence.state_machine import restore_backup
-from kvstore.persistence.state_schema import StateDbError, StateHeader
+from kvstore.node.access.access_control import AUTH_THROTTLE_WAIT_S_MAX
+from kvstore.node.access.command_rules import commands_allowed_by
+from kvstore.node.access.users import new_user, parse_stored_user, with_rules
+from kvstore.node.persistence import snapshots
+from kvstore.node.persistence.snapshots import verify_backup
+from kvstore.node.persistence.state_machine import restore_backup
+from kvstore.node.persistence.state_schema import StateDbError, StateHeader
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import CRLF, parse_fast_path_sets
 from kvstore.protocol.inline import LINE_BYTES_MAX, HangUpError
@@ -65,9 +60,14 @@ from kvstore.protocol.replies import OK, Reply
 from kvstore.protocol.resp import RequestScanner, encode_reply, encode_request
 from kvstore.proxy import reply_scanner, request_scanner
 from kvstore.settings.address import Address
-from kvstore.state import batch_sessions
-from kvstore.state.batch_sessions import FLOOR_ROW, BatchSession
-from kvstore.state.entry_payload import (
+from kvstore.store.commands.dispatch import validate
+from kvstore.store.commands.request_parser import RequestParser
+from kvstore.store.commands.text_protocol import encode_line, value_to_json
+from kvstore.store.data.engine.execution_context import ExpiredKeysError
+from kvstore.store.data.rdb.crc64 import crc64
+from kvstore.store.state import batch_sessions
+from kvstore.store.state.batch_sessions import FLOOR_ROW, BatchSession
+from kvstore.store.state.entry_payload import (
     Envelope,
     decode_payload,
     decode_set_commands,
@@ -75,8 +75,8 @@ from kvstore.state.entry_payload import (
     encode_payload,
     encode_set_commands,
 )
-from kvstore.state.sessions import ClientSessions
-from kvstore.state.store import KeyValueStore
+from kvstore.store.state.sessions import ClientSessions
+from kvstore.store.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from raft.core.entries import Entry, HardState, encode_entries
 from raft.core.messages import (
@@ -105,7 +105,7 @@ from raft.transport.frames import (
 )
 from raft.transport.tls import Certificates, TlsSocket
 from tests.fuzzing.mutations import mutated
-from tests.kvstore.connections.test_server import Baseline, exchange, receive_all
+from tests.kvstore.node.connections.test_server import Baseline, exchange, receive_all
 from tests.kvstore.protocol.test_resp import replies_of
 from tests.raft.support.certificates import make_certificates
 from tests.raft.support.log_files import (

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from kvstore.client import KVStoreClient
-from kvstore.connections.listener import TCPServer
-from kvstore.data.engine.paged_list import PagedCounts, PagedList
 from kvstore.manager.ports import find_free_ports
+from kvstore.node.connections.listener import TCPServer
+from kvstore.store.data.engine.paged_list import PagedCounts, PagedList
 from kvstore.version import PROGRAM
 from raft.util.clock import REAL_CLOCK
 from tests.raft.support.clock import SteppedClock
@@ -89,6 +89,6 @@ def start(tmp_path: Path) -> Iterator[Callable[..., SingleNode]]:
 @pytest.fixture
 def short_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shrink the index pages, so that small collections are paged like very large ones."""
-    monkeypatch.setattr("kvstore.data.engine.paged_list._FLAT_PAGES_MAX", 1)
+    monkeypatch.setattr("kvstore.store.data.engine.paged_list._FLAT_PAGES_MAX", 1)
     monkeypatch.setattr(PagedList, "page_items_max", 16)
     monkeypatch.setattr(PagedCounts, "page_items_max", 8)

@@ -32,7 +32,7 @@ def texts_of_programs() -> list[str]:
 @pytest.mark.slow
 def test_every_manual_section_named_in_a_message_exists():
     texts = texts_of_programs()
-    texts += [path.read_text() for path in (ROOT / "kvstore/http/page").glob("*.js")]
+    texts += [path.read_text() for path in (ROOT / "kvstore/node/http/page").glob("*.js")]
     texts += [text for text in vars(manual_links).values() if isinstance(text, str)]
     links = {link for text in texts for link in PLACE.findall(text)}
     commands = (found for text in texts for found in COMMAND.findall(text))

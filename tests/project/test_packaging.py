@@ -25,12 +25,12 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 # The package must contain these files, besides its modules and the manual.
 DATA_FILES = (
-    "kvstore/scripts/prelude.lua",
-    "kvstore/scripts/libraries.lua",
+    "kvstore/node/scripts/prelude.lua",
+    "kvstore/node/scripts/libraries.lua",
     *(
         path.relative_to(ROOT).as_posix()
         for suffix in ("html", "css", "js")
-        for path in ROOT.glob(f"kvstore/http/page/*.{suffix}")
+        for path in ROOT.glob(f"kvstore/node/http/page/*.{suffix}")
     ),
     "kvstore/py.typed",
     "raft/py.typed",

@@ -24,10 +24,10 @@ from tests.support.program import ROOT, sources
 # modules of ``kvstore``, and ``raft``. No module may import from a higher layer.
 PACKAGES: Final = """
     cli testing manager
-    http connections execution daemon watchdog bootstrap server_commands client_state service
-    backups in_place_of_redis peers memory overload statistics scripts feeds access persistence state
+    node.http node.connections node.execution node.daemon node.watchdog node.bootstrap node.server_commands node.client_state node.service
+    node.backups node.in_place_of_redis node.peers node.memory node.overload node.statistics node.scripts node.feeds node.access node.persistence store.state
     django redis proxy failover client
-    health system settings commands data protocol text
+    health system settings store.commands store.data protocol text
 """
 LAYERS: Final = ("programs", *(f"kvstore.{name}" for name in PACKAGES.split()), "kvstore", "raft")
 # These modules re-export names of the client library, so they belong to the top layer.
@@ -39,11 +39,11 @@ TOOLS: Final = (
     *("kvstore.proxy", "kvstore.failover", "cluster_manager", "example_client"),
 )
 SHARED: Final = (
-    "kvstore.access.open_clusters",
+    "kvstore.node.access.open_clusters",
     "kvstore.system.private_files",
     "kvstore.system.process_arguments",
-    *("kvstore.access.acl_file", "kvstore.access.users"),  # for ACL files
-    *("kvstore.client", "kvstore.settings", "kvstore.commands", "kvstore.protocol"),
+    *("kvstore.node.access.acl_file", "kvstore.node.access.users"),  # for ACL files
+    *("kvstore.client", "kvstore.settings", "kvstore.store.commands", "kvstore.protocol"),
     *(
         "kvstore.errors",
         "kvstore.health",
@@ -57,51 +57,65 @@ SHARED: Final = (
         "kvstore.text.progress_reports",
         "kvstore.startup",
         "kvstore.version",
-        "kvstore.peers.cluster_secret",
+        "kvstore.node.peers.cluster_secret",
         "kvstore.system.host_checks",
-        "kvstore.daemon.last_flags",
-        "kvstore.persistence.load_progress",
-        "kvstore.bootstrap.unused_data_dirs",
+        "kvstore.node.daemon.last_flags",
+        "kvstore.node.persistence.load_progress",
+        "kvstore.node.bootstrap.unused_data_dirs",
     ),
     *(
-        "kvstore.persistence.snapshots",
-        "kvstore.persistence.state_schema",
-        "kvstore.backups.log_replay",
+        "kvstore.node.persistence.snapshots",
+        "kvstore.node.persistence.state_schema",
+        "kvstore.node.backups.log_replay",
         "kvstore.system.background_process",
     ),  # for backups
     *(
-        "kvstore.backups.point_in_time",
-        "kvstore.state.store",
-        "kvstore.data.engine.keyspace",
+        "kvstore.node.backups.point_in_time",
+        "kvstore.store.state.store",
+        "kvstore.store.data.engine.keyspace",
     ),  # for restores
     *(
-        "kvstore.data.rdb_value_conversion",
-        "kvstore.data.dump",
-        "kvstore.data.rdb",
+        "kvstore.store.data.rdb_value_conversion",
+        "kvstore.store.data.dump",
+        "kvstore.store.data.rdb",
     ),  # for exports of backups, and imports from Redis
 )
 
 # Deterministic packages and modules without I/O. A new module in them must be pure too.
 PURE: Final = (
-    *("kvstore.commands", "kvstore.data", "kvstore.protocol", "kvstore.errors", "kvstore.health"),
-    *("kvstore.state", "raft.core", "raft.apply", "raft.requests"),
-    *("kvstore.persistence.disk_budget", "kvstore.persistence.rewrites", "kvstore.memory.eviction"),
-    *("kvstore.feeds.pubsub", "kvstore.scripts.prefetch"),
-    *("kvstore.bootstrap.bootstrap", "kvstore.bootstrap.bootstrap_answers"),
+    *(
+        "kvstore.store.commands",
+        "kvstore.store.data",
+        "kvstore.protocol",
+        "kvstore.errors",
+        "kvstore.health",
+    ),
+    *("kvstore.store.state", "raft.core", "raft.apply", "raft.requests"),
+    *(
+        "kvstore.node.persistence.disk_budget",
+        "kvstore.node.persistence.rewrites",
+        "kvstore.node.memory.eviction",
+    ),
+    *("kvstore.node.feeds.pubsub", "kvstore.node.scripts.prefetch"),
+    *("kvstore.node.bootstrap.bootstrap", "kvstore.node.bootstrap.bootstrap_answers"),
     "raft.transport.frames",
 )
 NOT_PURE: Final = (
     # These store state on disk.
     *("raft.apply.file_state", "raft.apply.halt_file", "raft.apply.witness"),
     # These read the files of a Redis. No command calls them.
-    *("kvstore.data.rdb.aof_reader", "kvstore.data.rdb.rdb_file_reader"),
+    *("kvstore.store.data.rdb.aof_reader", "kvstore.store.data.rdb.rdb_file_reader"),
     # These wrap the pure code with threads and locks.
-    "kvstore.state.replica_stream",
+    "kvstore.store.state.replica_stream",
     *("raft.apply.applier", "raft.requests.pending"),
     # This does socket I/O, but sits in a low layer because both tools and nodes use it.
     "kvstore.protocol.line_client",
     # These track one process: its memory, its timings, and request ids seeded by its boot id.
-    *("kvstore.state.memory_budget", "kvstore.state.local.slow_log", "raft.requests.tracker"),
+    *(
+        "kvstore.store.state.memory_budget",
+        "kvstore.store.state.local.slow_log",
+        "raft.requests.tracker",
+    ),
 )
 IMPURE_IMPORTS = {
     *("asyncio", "concurrent", "multiprocessing", "queue", "sched", "subprocess", "threading"),
@@ -110,13 +124,13 @@ IMPURE_IMPORTS = {
     *("datetime", "time", "random", "secrets", "uuid"),
 }
 IMPURE_ALLOWED = {
-    ("kvstore.data.engine.lru_lfu_tracking", "threading"),  # locks node-local records
-    ("kvstore.state.local.local_state", "threading"),  # locks node-local subscriptions
+    ("kvstore.store.data.engine.lru_lfu_tracking", "threading"),  # locks node-local records
+    ("kvstore.store.state.local.local_state", "threading"),  # locks node-local subscriptions
     ("kvstore.health.node_checks", "datetime"),  # to format a given time
     ("raft.core.membership", "secrets"),  # for new_id(), which no pure module may call (see below)
-    ("kvstore.state.entry_payload", "io"),  # for BytesIO, which cuts bytes into pieces in C
+    ("kvstore.store.state.entry_payload", "io"),  # for BytesIO, which cuts bytes into pieces in C
     ("raft.core.consensus", "random"),  # only for type annotations
-    ("kvstore.memory.eviction", "random"),
+    ("kvstore.node.memory.eviction", "random"),
     ("raft.core.election_timer", "random"),
     ("raft.requests.chunked_writes", "random"),
     ("raft.core.state_machine", "sys"),  # for maxsize
@@ -374,19 +388,22 @@ def test_pure_modules_call_no_io_or_nondeterministic_builtins() -> None:
 READS_REAL_TIME: Final = {
     "raft.util.clock",  # the default of ``Clock``, and ``RealDeadline``
     "kvstore.system.child_process",  # runs as a supervisor, with only the standard library
-    "kvstore.scripts.runner",  # runs in the script worker, a process without a node
-    "kvstore.scripts.worker_process",  # kills a script worker that exceeds its CPU time
+    "kvstore.node.scripts.runner",  # runs in the script worker, a process without a node
+    "kvstore.node.scripts.worker_process",  # kills a script worker that exceeds its CPU time
 }
 # The modules that may use ``REAL_CLOCK`` as the default of a parameter or a field.
 DEFAULTS_TO_REAL_CLOCK: Final = {
-    *("kvstore.daemon.log_output", "kvstore.persistence.state_db"),  # set up before the node
+    *(
+        "kvstore.node.daemon.log_output",
+        "kvstore.node.persistence.state_db",
+    ),  # set up before the node
     *("kv_store_server", "raft.replica"),  # the two ways to start a node
-    *("raft.transport.listener", "kvstore.connections.listener"),  # public constructors
+    *("raft.transport.listener", "kvstore.node.connections.listener"),  # public constructors
     *(
         "raft.apply.file_state",
-        "kvstore.persistence.state_machine",
+        "kvstore.node.persistence.state_machine",
     ),  # these can load a state without a node
-    "kvstore.state.local.slow_log",  # every store has one, also outside a node
+    "kvstore.store.state.local.slow_log",  # every store has one, also outside a node
     "kvstore.system.thread_limit",  # the host checks use it before a node exists
 }
 
@@ -451,8 +468,8 @@ READS_OWN_JSON: Final = {
         "kvstore.manager.processes",
     ),
     "kvstore.client.loader",  # its progress file
-    "kvstore.in_place_of_redis.known_files",
-    "kvstore.commands.text_protocol",  # replies that this process produced
+    "kvstore.node.in_place_of_redis.known_files",
+    "kvstore.store.commands.text_protocol",  # replies that this process produced
 }
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from kvstore.data.engine.dirty_rows import ModifiedKeys
-from kvstore.feeds.psync.command_rewrite import CommandRewriter
+from kvstore.node.feeds.psync.command_rewrite import CommandRewriter
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.state.local.apply_observers import ApplyObserver
-from kvstore.state.store import KeyValueStore
+from kvstore.store.data.engine.dirty_rows import ModifiedKeys
+from kvstore.store.state.local.apply_observers import ApplyObserver
+from kvstore.store.state.store import KeyValueStore
 
 
 class RecordedEffects(ApplyObserver):

@@ -6,7 +6,7 @@ import random
 from dataclasses import replace
 from functools import cache
 
-from kvstore.bootstrap.bootstrap import (
+from kvstore.node.bootstrap.bootstrap import (
     Ask,
     Bootstrap,
     Found,
@@ -18,7 +18,7 @@ from kvstore.bootstrap.bootstrap import (
     Wait,
     restored_cluster_id,
 )
-from kvstore.bootstrap.bootstrap_answers import Admission, ClusterMember, Silence
+from kvstore.node.bootstrap.bootstrap_answers import Admission, ClusterMember, Silence
 from kvstore.settings.address import Address
 from kvstore.settings.parsing import parse_settings
 

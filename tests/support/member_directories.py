@@ -10,7 +10,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
-from kvstore.state.entry_payload import encode_payload
+from kvstore.store.state.entry_payload import encode_payload
 from kvstore.version import PROGRAM
 from raft.core.entries import Entry, EntryKind, HardState
 from raft.core.membership import Identity, Member, Membership

@@ -45,7 +45,7 @@ def copy_program(to: Path, root: Path = ROOT) -> Path:
     """Copy the programs and packages of ``root`` into ``to``, which is created if necessary."""
     # The copies keep their modification times, so the cached bytecode stays valid.
     compiled = (Path(cache_from_source(path)) for path in sources(root))
-    lua = root.glob("kvstore/scripts/*.lua")
+    lua = root.glob("kvstore/node/scripts/*.lua")
     for path in (*sources(root), *filter(Path.exists, compiled), *lua):
         target = to / path.relative_to(root)
         target.parent.mkdir(parents=True, exist_ok=True)

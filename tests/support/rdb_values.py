@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from kvstore.data.rdb.serialization import (
+from kvstore.store.data.rdb.serialization import (
     ExpiringHashValue,
     HashValue,
     ListValue,

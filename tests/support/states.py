@@ -9,15 +9,22 @@ from pathlib import Path
 from typing import Any, Final
 from unittest.mock import patch
 
-from kvstore.data.engine import block_list, block_map, block_strings, blocks, collection, keyspace
-from kvstore.data.engine.dirty_rows import KeyRow, RowSlice, SessionRow, Table
-from kvstore.data.stream import entries
-from kvstore.persistence.snapshots import SnapshotReader
-from kvstore.persistence.state_db import StateDb
-from kvstore.persistence.state_schema import StateHeader
+from kvstore.node.persistence.snapshots import SnapshotReader
+from kvstore.node.persistence.state_db import StateDb
+from kvstore.node.persistence.state_schema import StateHeader
 from kvstore.protocol.replies import LazyReply, Reply
-from kvstore.state.entry_payload import encode_payload
-from kvstore.state.store import KeyValueStore, Result
+from kvstore.store.data.engine import (
+    block_list,
+    block_map,
+    block_strings,
+    blocks,
+    collection,
+    keyspace,
+)
+from kvstore.store.data.engine.dirty_rows import KeyRow, RowSlice, SessionRow, Table
+from kvstore.store.data.stream import entries
+from kvstore.store.state.entry_payload import encode_payload
+from kvstore.store.state.store import KeyValueStore, Result
 
 NOW = 1_700_000_000_000
 MEMBERSHIP = b'[{"node_id": "node1"}]'

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import NamedTuple
 
-from kvstore.data.engine.dirty_rows import KeyRow, RowSlice, SessionRow, Table
-from kvstore.state.store import LEVEL_1, ClusterLevel, Flush, KeyValueStore
+from kvstore.store.data.engine.dirty_rows import KeyRow, RowSlice, SessionRow, Table
+from kvstore.store.state.store import LEVEL_1, ClusterLevel, Flush, KeyValueStore
 from tests.raft.support.raft_servers import SimState
 from tests.support.states import by_database, write_slice
 

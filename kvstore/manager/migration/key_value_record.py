@@ -9,15 +9,15 @@ from itertools import islice
 from typing import Final, NamedTuple, cast
 
 from kvstore.client.value_to_commands import Request
-from kvstore.data.rdb.serialization import (
+from kvstore.manager.migration.redis_connection import value_digest
+from kvstore.protocol.replies import Reply
+from kvstore.protocol.resp import encode_request
+from kvstore.store.data.rdb.serialization import (
     ExpiringHashValue,
     RdbReader,
     UnsupportedTypeError,
     read_value,
 )
-from kvstore.manager.migration.redis_connection import value_digest
-from kvstore.protocol.replies import Reply
-from kvstore.protocol.resp import encode_request
 
 NAMED_MAX: Final = 5
 # Expiry times this close count as equal, because the two stores' clocks differ a little, and this

@@ -8,7 +8,7 @@ its comparison is copied again, but not compared again, because that would take 
 writes are paused.
 
 Rule 3: each attempt at the cutover pauses writes for a second at most, and the pause expires by
-itself. The cutover is an entry in the Raft log (``kvstore/state/migration.py``), and succeeds only
+itself. The cutover is an entry in the Raft log (``kvstore/store/state/migration.py``), and succeeds only
 if writes have not resumed since the pause began.
 
 Rule 4: after the cutover, no failure or retry makes this tool copy keys to the target again,

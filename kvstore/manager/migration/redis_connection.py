@@ -13,7 +13,11 @@ from typing import Final, NamedTuple, cast
 
 from kvstore.client.login import Login, parse_endpoints
 from kvstore.client.pool import NodeConnection, parse_json_reply
-from kvstore.data.rdb.serialization import (
+from kvstore.errors import AccessError, BadRequestError, ForbiddenError, KVError
+from kvstore.protocol.replies import Reply
+from kvstore.protocol.resp import encode_request
+from kvstore.settings.address import Address
+from kvstore.store.data.rdb.serialization import (
     RdbError,
     RdbReader,
     RdbValue,
@@ -21,10 +25,6 @@ from kvstore.data.rdb.serialization import (
     read_value,
     write_value,
 )
-from kvstore.errors import AccessError, BadRequestError, ForbiddenError, KVError
-from kvstore.protocol.replies import Reply
-from kvstore.protocol.resp import encode_request
-from kvstore.settings.address import Address
 from kvstore.text.progress_reports import ManagerError
 
 # The most keys in one SCAN batch. ``ImportRecord`` looks up all keys of a batch in one SQL query,

@@ -35,12 +35,6 @@ from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, database_count
 from kvstore.client.login import Login
 from kvstore.client.terminal_output import escaped_line, safe_console, safe_printer
 from kvstore.client.value_to_commands import Request, split_restore_payload
-from kvstore.data.dump import encode_dump
-from kvstore.data.rdb.serialization import (
-    ListValue,
-    RdbValue,
-    StreamValue,
-)
 from kvstore.errors import (
     AccessError,
     BadRequestError,
@@ -55,6 +49,12 @@ from kvstore.protocol.arguments import DATABASES_MAX
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.protocol.replies import Reply
 from kvstore.settings.address import Address
+from kvstore.store.data.dump import encode_dump
+from kvstore.store.data.rdb.serialization import (
+    ListValue,
+    RdbValue,
+    StreamValue,
+)
 from kvstore.text.manual_links import cluster_command
 from kvstore.text.progress_reports import ManagerError, Report, pluralize
 from raft.core.entries import DATA_BYTES_MAX

@@ -164,7 +164,7 @@ class SourceCluster:
         """Decode ``held``, a reply to HANDOVER READ, and yield its keys and values as a dict.
 
         If some keys did not fit into the reply, fetch them too, and yield further dicts.
-        ``kvstore/server_commands/migration_commands.py`` describes the format.
+        ``kvstore/node/server_commands/migration_commands.py`` describes the format.
         """
         while True:
             lengths, data, rows, left = held

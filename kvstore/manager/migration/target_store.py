@@ -10,13 +10,13 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Final, cast
 
-from kvstore.data.rdb.serialization import RdbError
 from kvstore.errors import KVError, NoPrimaryError
 from kvstore.manager.migration.key_value_record import KeyCopy, format_key_names
 from kvstore.manager.migration.redis_connection import RedisConnection, connect_redis
 from kvstore.manager.migration.shard_router import ShardRouter, address_of
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
+from kvstore.store.data.rdb.serialization import RdbError
 from kvstore.text.progress_reports import ManagerError
 
 REPLICA_SYNC_TIMEOUT_S: Final = 600.0  # A replica may need a full sync first.

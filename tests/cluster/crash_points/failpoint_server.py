@@ -4,7 +4,7 @@
 
 The process kills itself with SIGKILL when it reaches the named crash point:
 
-    save-committed             a failpoint in the package kvstore/persistence
+    save-committed             a failpoint in the package kvstore/node/persistence
     append before fdatasync    a method of the log is about to make this disk call
     append torn                half of a record's sectors have been written
     before Applier._apply      a method is about to be called
@@ -35,7 +35,7 @@ ROOT = Path(__file__).resolve().parents[3]
 sys.path.insert(0, str(ROOT))
 
 import kv_store_server  # noqa: E402
-from kvstore.persistence import snapshots as state_snapshots  # noqa: E402
+from kvstore.node.persistence import snapshots as state_snapshots  # noqa: E402
 from raft.apply.applier import Applier  # noqa: E402
 from raft.core.consensus import RaftCore  # noqa: E402
 from raft.core.messages import AppendEntries  # noqa: E402
@@ -96,7 +96,7 @@ CALLS: dict[str, tuple[type, Callable[..., bool]]] = {
 
 def points() -> set[str]:
     """Return the names of all crash points."""
-    source = "".join(path.read_text() for path in (ROOT / "kvstore/persistence").glob("*.py"))
+    source = "".join(path.read_text() for path in (ROOT / "kvstore/node/persistence").glob("*.py"))
     steps = set(re.findall(r'failpoint\("([a-z-]+)"\)', source))
     calls = {f"{name} before {call}" for name in OPERATIONS for call in DISK_CALLS}
     methods = {f"{when} {name}" for name in (*METHODS, *CALLS) for when in ("before", "after")}

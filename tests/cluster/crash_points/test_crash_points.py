@@ -337,7 +337,7 @@ def test_server_refuses_to_start_with_an_unknown_crash_point() -> None:
 def test_every_crash_point_in_the_persistence_code_has_a_test() -> None:
     steps = {point for point in points() if "-" in point and " " not in point}
 
-    # tests/kvstore/persistence/test_state_db.py covers these crash points.
+    # tests/kvstore/node/persistence/test_state_db.py covers these crash points.
     elsewhere = {"create-synced", "create-renamed", "snapshot-copied", "fold-synced"}
     elsewhere.add("compaction-step")
     assert steps - LISTED == elsewhere

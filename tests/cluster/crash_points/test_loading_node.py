@@ -11,7 +11,7 @@ import pytest
 
 from kv_store_server import TCPServer
 from kvstore.errors import ForbiddenError, WrongPasswordError
-from kvstore.persistence import snapshots
+from kvstore.node.persistence import snapshots
 from raft.core.messages import AppendEntries, Message
 from raft.driver.inbox import Inbox
 from tests.cluster.crash_points.test_crash_points import SMALL_LOG, Writes

@@ -21,11 +21,11 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.peers.cluster_secret import COPY_FILE, PATH_FILE
-from kvstore.persistence.state_db import StateDb
-from kvstore.persistence.state_machine import snapshot_position
+from kvstore.node.peers.cluster_secret import COPY_FILE, PATH_FILE
+from kvstore.node.persistence.state_db import StateDb
+from kvstore.node.persistence.state_machine import snapshot_position
 from kvstore.protocol.replies import Reply
-from kvstore.state.store import KeyValueStore
+from kvstore.store.state.store import KeyValueStore
 from raft.core.entries import EntryKind
 from raft.driver.bootstrap import reconcile_log
 from raft.storage.wal import ReplicationLog
@@ -323,9 +323,7 @@ def test_files_of_peer_authentication_survive_a_power_loss(
     rng, _ = seeded(call)
     directory = tmp_path / "data"
     directory.mkdir()
-    code = (
-        f"from kvstore.peers.cluster_secret import *; directory = Path({str(directory)!r}); {call}"
-    )
+    code = f"from kvstore.node.peers.cluster_secret import *; directory = Path({str(directory)!r}); {call}"
     environ = os.environ | {"KV_POWER_PREFIX": str(directory), "HOME": str(tmp_path)}
 
     with subprocess.Popen([sys.executable, "-c", code], cwd=ROOT, env=environ) as process:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from kvstore.state.store import READ_MAX
+from kvstore.store.state.store import READ_MAX
 from tests.support.in_process.local_cluster import Client, LocalCluster, Node
 
 LONG_LIST: Final = "long-list"  # This list is too long to be read under the store's lock.

@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Final
 from unittest.mock import patch
 
 from kvstore.errors import KVError
-from kvstore.execution import retrying_runner
+from kvstore.node.execution import retrying_runner
 from raft.core.messages import HashReport
 from tests.cluster.interrupted_clients.stage import Proxy
 from tests.support.in_process.local_cluster import Client, LocalCluster, Node

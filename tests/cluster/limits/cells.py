@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
-from kvstore.commands.registry import COMMANDS
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply
+from kvstore.store.commands.registry import COMMANDS
 from tests.cluster.limits.columns import COLUMNS, NO_LIMIT, PAUSES, VOLATILE_LRU
 from tests.cluster.limits.paths import Alone
 from tests.cluster.limits.rows import Row, command_name

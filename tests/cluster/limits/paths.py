@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any, ClassVar, Final, Self
 
-from kvstore.commands.registry import COMMANDS
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply
+from kvstore.store.commands.registry import COMMANDS
 from tests.cluster.limits.rows import Row, command_name, decoded
 from tests.cluster.limits.servers import Request
 from tests.cluster.request_paths.paths import BasicPath, Http, Once, Proxy

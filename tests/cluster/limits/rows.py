@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final
 
 from benchmarks.harness.recordings import load_recording
-from kvstore.commands.registry import COMMANDS
+from kvstore.store.commands.registry import COMMANDS
 from tests.cluster.limits.servers import Request
 from tests.support.usages import requests
 

@@ -17,8 +17,8 @@ from unittest.mock import Mock, patch
 
 from kvstore.errors import KVError
 from kvstore.protocol.resp import error_text
-from kvstore.state import batch_sessions, sessions
-from kvstore.state.internal_entries import due_payloads
+from kvstore.store.state import batch_sessions, sessions
+from kvstore.store.state.internal_entries import due_payloads
 from raft.driver.leader_eligibility import LeaderEligibility
 from raft.storage.disk import RecoverableDiskError
 from raft.storage.disk_health import DiskHealth

@@ -14,7 +14,7 @@ from typing import Final
 import pytest
 
 from kvstore.errors import OutcomeUnknownError
-from kvstore.state.memory_budget import command_margin_bytes
+from kvstore.store.state.memory_budget import command_margin_bytes
 from tests.cluster.limits.cells import is_refusal
 from tests.cluster.limits.columns import COLUMNS, DISK_LOW, NOEVICTION, memory_limit
 from tests.cluster.limits.paths import Alone, InBatch, InSession

@@ -8,9 +8,9 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.errors import KVError
-from kvstore.scripts import forward_publish
-from kvstore.scripts.forward_encoding import MESSAGE_BYTES_MAX
-from kvstore.scripts.speculative_reads import SpeculativeRunner
+from kvstore.node.scripts import forward_publish
+from kvstore.node.scripts.forward_encoding import MESSAGE_BYTES_MAX
+from kvstore.node.scripts.speculative_reads import SpeculativeRunner
 from tests.cluster.limits.servers import running_store
 from tests.support.processes.cluster import eventually
 

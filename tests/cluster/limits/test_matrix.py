@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.commands.registry import COMMANDS
+from kvstore.store.commands.registry import COMMANDS
 from tests.cluster.limits.cells import Cell, Runner, is_refusal
 from tests.cluster.limits.columns import (
     COLUMNS,

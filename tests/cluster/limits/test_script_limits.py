@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 import pytest
 
 from kvstore.errors import KVError
-from kvstore.scripts.forward_encoding import OUTCOME_BYTES_MAX
+from kvstore.node.scripts.forward_encoding import OUTCOME_BYTES_MAX
 from tests.cluster.limits.columns import COLUMNS, DISK_FULL, DISK_LOW, NO_LIMIT, NOEVICTION
 from tests.cluster.limits.paths import Alone, InBatch
 from tests.cluster.limits.servers import Store, running_store

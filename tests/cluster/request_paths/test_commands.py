@@ -9,10 +9,10 @@ from typing import Final, NamedTuple
 
 import pytest
 
-from kvstore.commands.registry import COMMANDS
 from kvstore.errors import KVError
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Reply
+from kvstore.store.commands.registry import COMMANDS
 from tests.cluster.request_paths.nodes import Nodes
 from tests.cluster.request_paths.paths import BasicPath, PlainText
 from tests.support.usages import requests
@@ -23,7 +23,7 @@ _LEFT_OUT: Final = {
     *("CAS", "GETS", "SESSION"),  # Their replies contain versions or ids that never repeat.
     *("DBSIZE", "KEYS", "RANDOMKEY", "SCAN"),  # Some paths create extra keys.
     *("RESTORE", "RESTORE-ASKING"),  # Their argument is binary.
-    "ONCE",  # It changes the connection's state. See tests/kvstore/execution/test_resume.py.
+    "ONCE",  # It changes the connection's state. See tests/kvstore/node/execution/test_resume.py.
 }
 # The arity error is worded differently inside scripts, as it is in Redis.
 _TOO_FEW: Final = re.compile(r"wrong number of arg.*", re.IGNORECASE)

@@ -1,4 +1,4 @@
-"""A condition that is added to ``kvstore/execution/admission.py`` holds on each request path."""
+"""A condition that is added to ``kvstore/node/execution/admission.py`` holds on each request path."""
 
 import pytest
 

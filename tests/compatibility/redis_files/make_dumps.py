@@ -17,8 +17,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from kvstore.data.dump import encode_dump
-from kvstore.data.rdb.serialization import (
+from kvstore.errors import KVError
+from kvstore.manager.migration.key_value_record import KeyCopy
+from kvstore.manager.migration.redis_connection import RedisConnection, connect_redis
+from kvstore.store.data.dump import encode_dump
+from kvstore.store.data.rdb.serialization import (
     ExpiringHashValue,
     HashValue,
     ListValue,
@@ -29,10 +32,7 @@ from kvstore.data.rdb.serialization import (
     SortedSetValue,
     StreamValue,
 )
-from kvstore.data.stream.ids import format_id
-from kvstore.errors import KVError
-from kvstore.manager.migration.key_value_record import KeyCopy
-from kvstore.manager.migration.redis_connection import RedisConnection, connect_redis
+from kvstore.store.data.stream.ids import format_id
 from tests.support.real_redis import real_redis
 
 EXPIRY_MS: Final = 4_102_444_800_000  # in the year 2100

@@ -20,19 +20,19 @@ import pytest
 import redis
 
 from kvstore.cli.container_health import node_problem
-from kvstore.data.dump import decode_dump
-from kvstore.in_place_of_redis.redis_data import (
+from kvstore.manager.ports import find_free_ports
+from kvstore.node.in_place_of_redis.redis_data import (
     RedisDataError,
     check_redis_files,
     discard_unfinished_load,
     load_redis_data,
     with_default_save_points,
 )
-from kvstore.manager.ports import find_free_ports
-from kvstore.persistence.state_db import StateDb
+from kvstore.node.persistence.state_db import StateDb
 from kvstore.protocol.resp import encode_request
 from kvstore.settings.config import EXIT_CONFIG, ConfigError, Settings
 from kvstore.settings.parsing import parse_settings
+from kvstore.store.data.dump import decode_dump
 from raft.core.membership import Identity, new_id
 from raft.driver.bootstrap import open_log
 from raft.util.clock import REAL_CLOCK

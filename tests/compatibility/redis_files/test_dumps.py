@@ -9,12 +9,12 @@ from typing import Final
 
 import pytest
 
-from kvstore.data.rdb.rdb_file_reader import (
+from kvstore.store.data.rdb.rdb_file_reader import (
     LibraryCode,
     read_records,
     verify_checksum,
 )
-from kvstore.data.rdb.serialization import RdbValue, canonical_form
+from kvstore.store.data.rdb.serialization import RdbValue, canonical_form
 from tests.compatibility.redis_files.make_dumps import (
     ELSEWHERE,
     ENDING,

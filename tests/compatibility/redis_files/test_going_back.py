@@ -14,9 +14,9 @@ from typing import Any, Final
 import pytest
 import redis
 
-from kvstore.in_place_of_redis import handover
-from kvstore.in_place_of_redis.handover import Handover
-from kvstore.in_place_of_redis.redis_data import RedisDataError
+from kvstore.node.in_place_of_redis import handover
+from kvstore.node.in_place_of_redis.handover import Handover
+from kvstore.node.in_place_of_redis.redis_data import RedisDataError
 from kvstore.settings.config import EXIT_CONFIG
 from tests.compatibility.redis_files.test_changing_the_image import (
     OWN_DUMP,

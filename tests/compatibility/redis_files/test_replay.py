@@ -17,17 +17,17 @@ from typing import Final
 
 import pytest
 
-from kvstore.data.dump import encode_dump
-from kvstore.data.rdb.aof_reader import CommandReader
-from kvstore.data.rdb.rdb_file_reader import LibraryCode, read_records
-from kvstore.data.rdb.serialization import ListValue, RdbValue, StreamValue, canonical_form
-from kvstore.data.rdb_value_conversion import export_value
-from kvstore.in_place_of_redis.redis_data import RedisDataError, load_redis_data
-from kvstore.persistence.state_db import StateDb
+from kvstore.node.in_place_of_redis.redis_data import RedisDataError, load_redis_data
+from kvstore.node.persistence.state_db import StateDb
 from kvstore.protocol.resp import encode_request
 from kvstore.settings.parsing import parse_settings
-from kvstore.state.function_libraries import Library, decode_libraries, dump_libraries
-from kvstore.state.system_keys import LIBRARIES
+from kvstore.store.data.dump import encode_dump
+from kvstore.store.data.rdb.aof_reader import CommandReader
+from kvstore.store.data.rdb.rdb_file_reader import LibraryCode, read_records
+from kvstore.store.data.rdb.serialization import ListValue, RdbValue, StreamValue, canonical_form
+from kvstore.store.data.rdb_value_conversion import export_value
+from kvstore.store.state.function_libraries import Library, decode_libraries, dump_libraries
+from kvstore.store.state.system_keys import LIBRARIES
 from raft.util.clock import REAL_CLOCK
 from tests.compatibility.redis_files.make_directories import MODES, leave_directory
 from tests.compatibility.redis_files.make_dumps import EXPIRY_MS, LIBRARY

@@ -14,13 +14,13 @@ from typing import Any, Final
 import pytest
 import redis
 
-from kvstore.data.dump import decode_dump, encode_dump, with_trailer
-from kvstore.data.rdb.serialization import (
+from kvstore.manager.migration.redis_connection import RedisConnection
+from kvstore.store.data.dump import decode_dump, encode_dump, with_trailer
+from kvstore.store.data.rdb.serialization import (
     ExpiringHashValue,
     RdbValue,
     canonical_form,
 )
-from kvstore.manager.migration.redis_connection import RedisConnection
 from kvstore.text.progress_reports import ManagerError
 from tests.compatibility.redis_files.make_dumps import (
     COMMANDS,

@@ -12,11 +12,11 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from kvstore.commands.dispatch import validate
-from kvstore.commands.registry import COMMANDS
-from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
+from kvstore.store.commands.dispatch import validate
+from kvstore.store.commands.registry import COMMANDS
+from kvstore.store.commands.request_parser import RequestParser
 from tests.compatibility.redis_replies.histories import History, Request
 from tests.compatibility.redis_replies.servers import reply_end
 

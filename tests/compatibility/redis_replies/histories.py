@@ -15,13 +15,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.commands import registry
-from kvstore.commands.dispatch import validate
-from kvstore.data.dump import encode_dump
 from kvstore.errors import KVError
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.resp import encode_request
-from kvstore.state.entry_payload import IN_DATABASE, Write
+from kvstore.store.commands import registry
+from kvstore.store.commands.dispatch import validate
+from kvstore.store.data.dump import encode_dump
+from kvstore.store.state.entry_payload import IN_DATABASE, Write
 from tests.support.usages import alternatives, closing, of_keys
 
 CHOSEN: Final = Path(__file__).with_name("chosen.txt")

@@ -18,8 +18,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from kvstore.data.basic_types.strings import hex_digest
 from kvstore.protocol.resp import encode_request
+from kvstore.store.data.basic_types.strings import hex_digest
 from tests.compatibility.redis_replies.servers import Address, Connection, our_server
 
 RECORDING: Final = Path(__file__).with_name("redis-8.8.json.xz")

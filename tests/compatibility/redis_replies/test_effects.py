@@ -12,23 +12,23 @@ from typing import Final
 import pytest
 
 from benchmarks.blocks import new_store
-from kvstore.commands.dispatch import validate
-from kvstore.data.dump import decode_dump
-from kvstore.data.rdb.serialization import (
+from kvstore.errors import KVError
+from kvstore.node.persistence import rdb_writer
+from kvstore.protocol.replies import Argv
+from kvstore.protocol.resp import encode_request
+from kvstore.store.commands.dispatch import validate
+from kvstore.store.data.dump import decode_dump
+from kvstore.store.data.rdb.serialization import (
     RdbValue,
     StreamValue,
     canonical_form,
     strip_field_expiries,
 )
-from kvstore.data.rdb_value_conversion import export_value
-from kvstore.errors import KVError
-from kvstore.persistence import rdb_writer
-from kvstore.protocol.replies import Argv
-from kvstore.protocol.resp import encode_request
-from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write, encode_batch
-from kvstore.state.internal_entries import purge_request
-from kvstore.state.store import KeyValueStore
-from kvstore.state.transactions import encode_exec
+from kvstore.store.data.rdb_value_conversion import export_value
+from kvstore.store.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write, encode_batch
+from kvstore.store.state.internal_entries import purge_request
+from kvstore.store.state.store import KeyValueStore
+from kvstore.store.state.transactions import encode_exec
 from tests.compatibility.redis_replies import newer
 from tests.compatibility.redis_replies.histories import random_writes
 from tests.compatibility.redis_replies.servers import Connection, redis_server

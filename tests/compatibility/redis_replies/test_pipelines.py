@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.execution import pipeline, routing
-from kvstore.execution.request_cost import SHORT_S
-from kvstore.overload.fair_queue import FairQueue
+from kvstore.node.execution import pipeline, routing
+from kvstore.node.execution.request_cost import SHORT_S
+from kvstore.node.overload.fair_queue import FairQueue
 from kvstore.testing import Cluster
 from tests.compatibility.redis_replies.pipelines import begin, compare, difference, play
 from tests.compatibility.redis_replies.servers import Address, our_server, redis_server

@@ -30,7 +30,7 @@ SAVE_S: Final = 65  # Long enough for a node to save its state, which it does af
 # runs in earlier commits, so it uses their import paths.
 SITECUSTOMIZE: Final = """
 try:
-    from kvstore.state import in_place_compaction, state_db, state_schema
+    from kvstore.store.state import in_place_compaction, state_db, state_schema
 except ImportError:  # before 83ae68c7
     pass
 else:

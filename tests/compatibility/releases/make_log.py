@@ -168,9 +168,12 @@ def record_exact_limits(store: Any, propose: Propose) -> None:
 
 def record_refusals_among_other_writes(store: Any, propose: Propose) -> None:
     """Record OOM errors among other writes: in an entry, a transaction and both session types."""
-    from kvstore.state.entry_payload import NO_ENVELOPE, BatchTag, Envelope
-    from kvstore.state.forwarded_script_entries import encode_script_reply, encode_script_result
-    from kvstore.state.transactions import encode_exec
+    from kvstore.store.state.entry_payload import NO_ENVELOPE, BatchTag, Envelope
+    from kvstore.store.state.forwarded_script_entries import (
+        encode_script_reply,
+        encode_script_result,
+    )
+    from kvstore.store.state.transactions import encode_exec
 
     (session,) = propose([b"SESSION", b"OPEN", b"1"])
     serials = itertools.count(1)
@@ -211,8 +214,8 @@ def record_refusals_among_other_writes(store: Any, propose: Propose) -> None:
 
 def record_stale_admissions(store: Any, propose: Propose) -> None:
     """Record writes that are applied after an ACL change or during a CLIENT PAUSE."""
-    from kvstore.state.entry_payload import BatchTag, Envelope
-    from kvstore.state.pause import PAUSE_KEY, Pause
+    from kvstore.store.state.entry_payload import BatchTag, Envelope
+    from kvstore.store.state.pause import PAUSE_KEY, Pause
 
     (session,) = propose([b"SESSION", b"OPEN", b"2"])
     serials = itertools.count(1)
@@ -251,7 +254,7 @@ def record_stale_admissions(store: Any, propose: Propose) -> None:
 
 def record_upgrade(store: Any, propose: Propose) -> None:
     """Record an upgrade from feature level 10, after the default user was changed at runtime."""
-    from kvstore.state.system_keys import FILE_USER, PEER_AUTH_REQUIRED
+    from kvstore.store.state.system_keys import FILE_USER, PEER_AUTH_REQUIRED
     from kvstore.version import PROGRAM
 
     def set_system(name: bytes, text: bytes) -> None:
@@ -268,10 +271,13 @@ def record_upgrade(store: Any, propose: Propose) -> None:
 
 def record_replies(store: Any, propose: Propose) -> None:
     """Record the results of scripts that published, and batched reads, one too large to cache."""
+    from kvstore.node.scripts.forward_encoding import HAS_PUBLISHED
     from kvstore.protocol.batch_tag import PRECEDES_WRITE
-    from kvstore.scripts.forward_encoding import HAS_PUBLISHED
-    from kvstore.state.entry_payload import BatchTag, Envelope
-    from kvstore.state.forwarded_script_entries import encode_script_reply, encode_script_result
+    from kvstore.store.state.entry_payload import BatchTag, Envelope
+    from kvstore.store.state.forwarded_script_entries import (
+        encode_script_reply,
+        encode_script_result,
+    )
 
     replies = [b":1", HAS_PUBLISHED]
     propose([b"INCR", b"n"], encode_script_reply(b"name", replies, b"", has_written=True))
@@ -286,7 +292,7 @@ def record_replies(store: Any, propose: Propose) -> None:
 
 def run_lines(store: Any, propose: Propose, lines: str) -> None:
     """Apply each command as one entry. PURGE and EVICT get their key's expiry or version added."""
-    from kvstore.state.entry_payload import split_envelope
+    from kvstore.store.state.entry_payload import split_envelope
 
     for line in lines.encode().split(b";"):
         envelope, argv = split_envelope(line.split())
@@ -306,8 +312,8 @@ def version_of(store: Any, key: bytes) -> int:
 
 def record_watches(store: Any, propose: Propose) -> None:
     """Record a transaction after each of ``INTERFERENCES``, for a missing and an existing key."""
-    from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, BatchTag, Envelope
-    from kvstore.state.transactions import Watched, encode_exec
+    from kvstore.store.state.entry_payload import IN_DATABASE, NO_ENVELOPE, BatchTag, Envelope
+    from kvstore.store.state.transactions import Watched, encode_exec
 
     for lines, exists in itertools.product(INTERFERENCES, (False, True)):
         propose([b"FLUSHALL"])
@@ -326,9 +332,12 @@ def record_watches(store: Any, propose: Propose) -> None:
 
 def record_script_pipelines(store: Any, propose: Propose) -> None:
     """Record pipelines of scripts and plain writes, in which one key is written several times."""
-    from kvstore.state.entry_payload import NO_ENVELOPE
-    from kvstore.state.forwarded_script_entries import encode_script_reply, encode_script_result
-    from kvstore.state.transactions import ReadVersion, encode_exec
+    from kvstore.store.state.entry_payload import NO_ENVELOPE
+    from kvstore.store.state.forwarded_script_entries import (
+        encode_script_reply,
+        encode_script_result,
+    )
+    from kvstore.store.state.transactions import ReadVersion, encode_exec
 
     lines = b"SET p first", b"INCR n", b"SET p second", b"DEL p", b"SADD s a b c d", b"SET p last"
     writes = [(NO_ENVELOPE, line.split()) for line in lines]
@@ -346,7 +355,7 @@ def record_script_pipelines(store: Any, propose: Propose) -> None:
 
 def record_undone_pops(store: Any, propose: Propose) -> None:
     """Record blocking pops from a key with a TTL, and each way of putting their elements back."""
-    from kvstore.state.unacked_pops import DeliveryOwner, batch_suffix, delivery_name
+    from kvstore.store.state.unacked_pops import DeliveryOwner, batch_suffix, delivery_name
 
     undoings = itertools.cycle(("REQUEUE", "NACK", "ACK NACK", "ACK", "UNACK"))
     cases = itertools.product(BLOCKING_POPS.items(), AFTER_POP, ("a", "a b c"))
@@ -363,7 +372,7 @@ def record_undone_pops(store: Any, propose: Propose) -> None:
 
 def _undoing_command(step: bytes, name: bytes, batch: int, pop: str, reply: Any) -> Args:
     """Return the log command REQUEUE, UNACK, ONCE ACK or ONCE NACK for a pop of session 95."""
-    from kvstore.commands.undo_blocking_pop import undo_pop_command
+    from kvstore.store.commands.undo_blocking_pop import undo_pop_command
 
     if step == b"REQUEUE":
         return [step, name]
@@ -409,8 +418,8 @@ def proposer(store: Any, apply: Callable[..., list[Any]]) -> Propose:
     """Return a function that applies commands as one entry, 1 ms later, and records its hash."""
     from kvstore.protocol.fast_path import parse_fast_path_sets
     from kvstore.protocol.resp import encode_request
-    from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch, encode_set_commands
-    from kvstore.state.transactions import encode_exec
+    from kvstore.store.state.entry_payload import NO_ENVELOPE, encode_batch, encode_set_commands
+    from kvstore.store.state.transactions import encode_exec
 
     def propose(
         *commands: Args,
@@ -435,8 +444,8 @@ def proposer(store: Any, apply: Callable[..., list[Any]]) -> Propose:
 
 def random_writes(rng: random.Random) -> Iterator[Args]:
     """Yield random valid writes of all commands forever."""
-    from kvstore.commands.dispatch import validate
     from kvstore.errors import KVError
+    from kvstore.store.commands.dispatch import validate
 
     try:
         from tests.compatibility.redis_replies.histories import HistoryGenerator
@@ -455,15 +464,15 @@ def random_writes(rng: random.Random) -> Iterator[Args]:
 def main(program: str, commit: str) -> None:
     """Record the log, importing all project modules from the checkout at ``program``."""
     sys.path.insert(0, program)
-    from kvstore.state.entry_payload import (
+    from kvstore.store.state.entry_payload import (
         IN_DATABASE,
         NO_ENVELOPE,
         BatchTag,
         Envelope,
         encode_batch,
     )
-    from kvstore.state.store import KeyValueStore
-    from kvstore.state.transactions import encode_exec
+    from kvstore.store.state.store import KeyValueStore
+    from kvstore.store.state.transactions import encode_exec
 
     rng = random.Random(commit)
     store, now_ms, lines = KeyValueStore(), _BEGIN_MS, bytearray()

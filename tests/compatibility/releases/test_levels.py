@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from kvstore.commands.registry import COMMANDS, INTERNAL_TABLE, required_cluster_level
 from kvstore.protocol.command_spec import CommandSpec
+from kvstore.store.commands.registry import COMMANDS, INTERNAL_TABLE, required_cluster_level
 from kvstore.version import OLDEST_PEER, PROGRAM
 from tests.support.usages import requests
 

@@ -16,7 +16,7 @@ import pytest
 
 from cluster_manager import ClusterManager
 from kvstore.manager.ports import find_free_ports
-from kvstore.persistence.state_schema import cleared_databases
+from kvstore.node.persistence.state_schema import cleared_databases
 from kvstore.settings.address import Address
 from tests.compatibility.releases.data_directories import COMMITS, unpack
 from tests.compatibility.releases.make_data import BACKUP, PORT, SCRIPT

@@ -14,12 +14,12 @@ from typing import Final
 
 import pytest
 
-from kvstore.data.engine import block_constants, bulk_load, memory_constants
-from kvstore.data.stream import entries
 from kvstore.errors import OutOfMemoryError, StaleAdmissionError
-from kvstore.state import store as store_module
-from kvstore.state.entry_payload import decode_payload
-from kvstore.state.store import KeyValueStore
+from kvstore.store.data.engine import block_constants, bulk_load, memory_constants
+from kvstore.store.data.stream import entries
+from kvstore.store.state import store as store_module
+from kvstore.store.state.entry_payload import decode_payload
+from kvstore.store.state.store import KeyValueStore
 from tests.compatibility.releases.make_log import GUARDED, recorded
 
 HERE: Final = Path(__file__).parent
@@ -99,7 +99,7 @@ def test_replaying_an_old_log_detects_any_changed_constant_of_the_storage_layout
 ) -> None:
     entries._intern_layout_cached.cache_clear()
     number: float = vars(block_constants)[name]
-    for module in [m for m in sys.modules.values() if m.__name__.startswith("kvstore.data")]:
+    for module in [m for m in sys.modules.values() if m.__name__.startswith("kvstore.store.data")]:
         for attribute in (name, "_fill_factor"):
             for owner in (
                 module,

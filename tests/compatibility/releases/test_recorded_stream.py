@@ -10,12 +10,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.feeds.psync.stream_writer import StreamWriter
-from kvstore.state.entry_payload import NO_ENVELOPE, encode_payload
-from kvstore.state.forwarded_script_entries import encode_script_result
-from kvstore.state.replica_stream import ReplicaStream
-from kvstore.state.store import KeyValueStore
-from kvstore.state.transactions import Watched, encode_exec
+from kvstore.node.feeds.psync.stream_writer import StreamWriter
+from kvstore.store.state.entry_payload import NO_ENVELOPE, encode_payload
+from kvstore.store.state.forwarded_script_entries import encode_script_result
+from kvstore.store.state.replica_stream import ReplicaStream
+from kvstore.store.state.store import KeyValueStore
+from kvstore.store.state.transactions import Watched, encode_exec
 from tests.compatibility.releases.make_log import recorded
 
 # The stream offset and checksum that 0.7.0 (commit 71388c47) reaches after ``payloads``.

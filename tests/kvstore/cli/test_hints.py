@@ -63,9 +63,9 @@ ONLY_MENTION = {
     "kvstore/settings/config.py",  # the help of the settings
     "kvstore/settings/parsing.py",  # the examples in --help
     "kvstore/settings/redis_directives.py",
-    "kvstore/commands/server_command_specs.py",  # the texts of HELP
-    "kvstore/data/keys.py",
-    "kvstore/server_commands/discovery_commands.py",
+    "kvstore/store/commands/server_command_specs.py",  # the texts of HELP
+    "kvstore/store/data/keys.py",
+    "kvstore/node/server_commands/discovery_commands.py",
 }
 
 

@@ -22,7 +22,7 @@ from kvstore.client.pool import (
 )
 from kvstore.errors import BadRequestError, KVError, NoPrimaryError, OutcomeUnknownError
 from kvstore.protocol.replies import OK, Reply
-from kvstore.state.store import KeyValueStore
+from kvstore.store.state.store import KeyValueStore
 from tests.support.in_process.fake_cluster import (
     FakeCluster,
     FakeNode,

@@ -34,8 +34,8 @@ from kvstore.errors import (
 )
 from kvstore.protocol.replies import OK, Reply
 from kvstore.protocol.resp import encode_request
-from kvstore.state import sessions
-from kvstore.state.entry_payload import encode_payload
+from kvstore.store.state import sessions
+from kvstore.store.state.entry_payload import encode_payload
 from tests.support.in_process.fake_cluster import (
     FakeCluster,
     FakeNode,

@@ -34,11 +34,11 @@ from kvstore.client.repl import (
     lines_from_terminal,
     parse_line,
 )
-from kvstore.commands.dispatch import validate
-from kvstore.commands.registry import COMMANDS
 from kvstore.errors import AccessError, BadRequestError, BusyError, NoSpaceError, TooLargeError
 from kvstore.manager import node_client
 from kvstore.manager.local_node_registry import ClusterRecord, NodeRecord
+from kvstore.store.commands.dispatch import validate
+from kvstore.store.commands.registry import COMMANDS
 from kvstore.system.host_checks import RECORD_NAME
 from tests.support.in_process.fake_cluster import FakeCluster, Fault, closed_address
 from tests.support.usages import requests

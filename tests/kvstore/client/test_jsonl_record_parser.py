@@ -7,14 +7,14 @@ from typing import Final
 import pytest
 
 from kvstore.client.jsonl_record_parser import ParsedLine, parse_entry
-from kvstore.data.rdb.serialization import (
+from kvstore.errors import BadRequestError
+from kvstore.store.data.rdb.serialization import (
     ExpiringHashValue,
     HashValue,
     ListValue,
     SortedSetValue,
     StreamValue,
 )
-from kvstore.errors import BadRequestError
 
 NOW_MS: Final = 1_800_000_000_000
 LATER_MS: Final = 4_000_000_000_000

@@ -11,7 +11,7 @@ from dataclasses import fields, replace
 import pytest
 
 from kvstore import KVStoreClient, client, errors, lock, login
-from kvstore.connections.listener import TCPServer
+from kvstore.node.connections.listener import TCPServer
 from raft.core.membership import Member
 from raft.status import MemberStatus
 from tests.support.in_process.prompt_node import PromptNode

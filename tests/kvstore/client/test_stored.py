@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from kvstore.client import KVStoreClient
-from kvstore.connections.listener import TCPServer
 from kvstore.errors import BadRequestError
+from kvstore.node.connections.listener import TCPServer
 
 
 @pytest.fixture

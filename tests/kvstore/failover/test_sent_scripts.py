@@ -11,7 +11,7 @@ from kvstore.failover.sent_scripts import (
     PROCESS_SCRIPTS_BYTES_MAX,
     SentScripts,
 )
-from kvstore.scripts.script_cache import sha_of
+from kvstore.node.scripts.script_cache import sha_of
 
 
 def request(*arguments: bytes):

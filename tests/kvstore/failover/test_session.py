@@ -6,13 +6,13 @@ import os
 
 import pytest
 
-from kvstore.commands import registry
 from kvstore.failover import commands
 from kvstore.failover import session as sessions
 from kvstore.failover.commands import pack, parse_request, unpack
 from kvstore.failover.errors import RefusedError, ReplyError, UnresumableError
 from kvstore.failover.nodes import KnownCluster, KnownNode
 from kvstore.failover.session import PENDING, Session
+from kvstore.store.commands import registry
 
 
 def request(line: str):

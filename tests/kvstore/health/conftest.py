@@ -10,18 +10,18 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.backups import backup_schedule
 from kvstore.manager import remote_cluster
-from kvstore.watchdog import watchdog
+from kvstore.node.backups import backup_schedule
+from kvstore.node.watchdog import watchdog
 from tests.kvstore.health.stage import Stage
 from tests.support.in_process.local_cluster import local_cluster
 
 
 @pytest.fixture
 def start(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Iterator[Callable[..., Stage]]:
-    caplog.set_level(logging.INFO, "kvstore.peers.health_monitor")
+    caplog.set_level(logging.INFO, "kvstore.node.peers.health_monitor")
     with ExitStack() as stack:
-        stack.enter_context(patch("kvstore.connections.cron.CLIENT_CHECK_INTERVAL_S", 0.05))
+        stack.enter_context(patch("kvstore.node.connections.cron.CLIENT_CHECK_INTERVAL_S", 0.05))
         stack.enter_context(patch.object(watchdog, "INTERVAL_S", 0.05))
         stack.enter_context(patch.object(watchdog, "OTHER_CLUSTERS_INTERVAL_S", 0.05))
         stack.enter_context(patch.object(watchdog, "FILES_INTERVAL_S", 0.05))

@@ -12,7 +12,7 @@ from tests.support.program import ROOT
 FILES = (
     "tests/kvstore/health/test_matrix.py",
     "tests/kvstore/health/test_observers.py",
-    "tests/kvstore/access/test_credential_sources.py",
+    "tests/kvstore/node/access/test_credential_sources.py",
     "tests/cluster/test_witness.py",
 )
 

@@ -11,11 +11,11 @@ from kvstore.health.codes import Code
 from kvstore.health.node_checks import NodeFacts, node_problems
 from kvstore.health.problems import Problem
 from kvstore.health.reports import NodeReport
-from kvstore.peers.health_monitor import PeerReport
-from kvstore.service.health_report import HealthReport, health_report
+from kvstore.node.peers.health_monitor import PeerReport
+from kvstore.node.service.health_report import HealthReport, health_report
 from kvstore.text import manual_links
 from raft.status import Alarm, AlarmKind
-from tests.kvstore.server_commands.test_advertised_master import as_learner, member, status_of
+from tests.kvstore.node.server_commands.test_advertised_master import as_learner, member, status_of
 from tests.support.in_process.prompt_node import client_of
 
 # The status of node2, a healthy secondary in a cluster that node1 leads.

@@ -2,7 +2,7 @@
 
 An incident is a generator that provokes its problem, yields, and then fixes it. The nodes are real
 and run in this process. Disk and clock failures are patched in. For the status page, these tests
-read only ``/status.json``; ``tests/kvstore/http/test_server.py`` checks the page in a browser.
+read only ``/status.json``; ``tests/kvstore/node/http/test_server.py`` checks the page in a browser.
 """
 
 from __future__ import annotations
@@ -24,8 +24,6 @@ from unittest.mock import Mock, PropertyMock, patch
 import pytest
 
 from cluster_manager import main
-from kvstore.backups import backup_command, backup_schedule
-from kvstore.backups.backup_state import BackupState, is_backup_node
 from kvstore.cli.memory import show_memory
 from kvstore.health import node_checks
 from kvstore.health.codes import Code, Severity
@@ -33,9 +31,11 @@ from kvstore.health.dependencies import LUA, METRICS
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.remote_cluster import ClusterOperator, quorum_risk
 from kvstore.manager.status_table import render_status
-from kvstore.overload import fair_queue, saturation
-from kvstore.persistence.data_disk import ArchiveCut
-from kvstore.scripts import worker_process
+from kvstore.node.backups import backup_command, backup_schedule
+from kvstore.node.backups.backup_state import BackupState, is_backup_node
+from kvstore.node.overload import fair_queue, saturation
+from kvstore.node.persistence.data_disk import ArchiveCut
+from kvstore.node.scripts import worker_process
 from kvstore.settings.address import Address
 from kvstore.settings.passwords import PasswordFileError
 from kvstore.text.progress_reports import ManagerError

@@ -31,7 +31,7 @@ from kvstore.manager import status as collector
 from kvstore.manager.manager import SERVER_SCRIPT, ClusterManager
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.manager.status_table import render_status
-from kvstore.server_commands.admin_commands import unjoined_fields
+from kvstore.node.server_commands.admin_commands import unjoined_fields
 from kvstore.settings.address import Address
 from kvstore.settings.parsing import parse_settings
 from kvstore.testing import Cluster

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 from kvstore.health.node_checks import preferred_primary_warning
-from kvstore.http.metrics import render_metrics
-from kvstore.http.server import HttpServer
-from kvstore.server_commands.admin_commands import cluster_fields
-from kvstore.service.service import Service
+from kvstore.node.http.metrics import render_metrics
+from kvstore.node.http.server import HttpServer
+from kvstore.node.server_commands.admin_commands import cluster_fields
+from kvstore.node.service.service import Service
 from raft.status import NodeStatus
-from tests.kvstore.http.test_access import answer, http_port
-from tests.kvstore.server_commands.test_advertised_master import as_learner, member, status_of
+from tests.kvstore.node.http.test_access import answer, http_port
+from tests.kvstore.node.server_commands.test_advertised_master import as_learner, member, status_of
 
 READY = replace(status_of(me=2), is_voter=True, has_caught_up=True)
 LATE_PRIMARY = replace(member(1), round_trip_ms=1001)

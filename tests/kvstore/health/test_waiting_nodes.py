@@ -15,7 +15,7 @@ import pytest
 from kvstore.manager.ports import find_free_ports
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.manager.status_table import render_status
-from kvstore.persistence import load_progress
+from kvstore.node.persistence import load_progress
 from kvstore.settings.address import Address
 from raft.util.clock import REAL_CLOCK
 from tests.compatibility.redis_files.test_replay import OLD, log_of, write

@@ -35,8 +35,8 @@ from typing import Any
 
 import psutil
 
-from kvstore.daemon.last_flags import write_last_flags
 from kvstore.manager.processes import matches_pid_file, process_start_time
+from kvstore.node.daemon.last_flags import write_last_flags
 from kvstore.settings.config import EXIT_REMOVED, Settings
 from kvstore.settings.parsing import parse_settings
 

@@ -10,14 +10,14 @@ from typing import cast
 import pytest
 
 from cluster_manager import main
-from kvstore.access.acl_file import AclFileError
-from kvstore.access.users import hash_password
 from kvstore.client.login import LOGIN_VARIABLES, Login
 from kvstore.errors import KVError
 from kvstore.manager.acl_users import check_login_to_new_cluster, login_for
 from kvstore.manager.node_client import current_login, use_login
 from kvstore.manager.ports import find_free_ports
 from kvstore.manager.remote_cluster import ClusterOperator
+from kvstore.node.access.acl_file import AclFileError
+from kvstore.node.access.users import hash_password
 from kvstore.protocol.replies import OK, Reply
 from kvstore.settings.parsing import parse_settings
 from kvstore.text.progress_reports import ManagerError, silent

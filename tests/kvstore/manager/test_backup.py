@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from cluster_manager import ManagerError, main
-from kvstore.state.store import KeyValueStore
-from kvstore.state.system_keys import PEER_AUTH_REQUIRED
+from kvstore.store.state.store import KeyValueStore
+from kvstore.store.state.system_keys import PEER_AUTH_REQUIRED
 from tests.kvstore.manager.managed import Cluster, command, run
 from tests.raft.support.waits import eventually
 from tests.support.states import flush, open_db, snapshot, write, write_lines

@@ -21,11 +21,16 @@ from kvstore.client import pool as client_nodes
 from kvstore.client import value_to_commands
 from kvstore.client.loader import LoadPosition, load
 from kvstore.client.login import Login
-from kvstore.data.dump import decode_dump, encode_dump
-from kvstore.data.rdb.serialization import ExpiringHashValue, RdbValue, canonical_form, write_string
 from kvstore.manager.migration import redis_connection, redis_import
 from kvstore.manager.migration.import_record import ImportRecord
 from kvstore.settings.address import Address
+from kvstore.store.data.dump import decode_dump, encode_dump
+from kvstore.store.data.rdb.serialization import (
+    ExpiringHashValue,
+    RdbValue,
+    canonical_form,
+    write_string,
+)
 from kvstore.text.progress_reports import ManagerError
 from raft.util.json_input import DEPTH_MAX
 from tests.support.processes.cluster import SHORT_TIMERS, Cluster, eventually

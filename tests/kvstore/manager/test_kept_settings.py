@@ -18,10 +18,10 @@ import pytest
 from cluster_manager import ClusterManager, ManagerError
 from kvstore.client import KVStoreClient
 from kvstore.client.login import Login
-from kvstore.daemon.last_flags import SHARED_VARIABLE, write_last_flags
 from kvstore.manager.local_node_registry import ClusterRecord, NodeRecord
 from kvstore.manager.node_client import use_login
 from kvstore.manager.ports import find_free_ports
+from kvstore.node.daemon.last_flags import SHARED_VARIABLE, write_last_flags
 from kvstore.settings.parsing import parse_settings
 from raft.storage.wal import ReplicationLog
 from raft.storage.wal_format import IDENTITY_NAME

@@ -26,7 +26,7 @@ from cluster_manager import ClusterManager, ManagerError
 from kvstore.manager import local_node_registry, manager, processes, start_checks
 from kvstore.manager.local_node_registry import ClusterRecord, LocalNodes, NodeRecord
 from kvstore.settings import parsing
-from kvstore.state.store import KeyValueStore
+from kvstore.store.state.store import KeyValueStore
 from kvstore.system.host_checks import is_being_restored
 from kvstore.text.progress_reports import silent
 from tests.support.states import flush, open_db, snapshot, write_lines

@@ -19,14 +19,14 @@ import redis
 from redis.exceptions import MovedError
 
 import kvstore.redis
-from kvstore.data.dump import encode_dump, with_trailer
-from kvstore.data.rdb.serialization import ExpiringHashValue, RdbError, SetValue
 from kvstore.errors import MovedAwayError
 from kvstore.manager.migration import migrate
 from kvstore.manager.migration.key_value_record import NO_KEY, KeyCopy
 from kvstore.manager.migration.preflight import PreflightReport, unreachable_target_host
 from kvstore.manager.migration.target_store import TargetStore
 from kvstore.protocol.slot_map import SLOTS
+from kvstore.store.data.dump import encode_dump, with_trailer
+from kvstore.store.data.rdb.serialization import ExpiringHashValue, RdbError, SetValue
 from kvstore.text.progress_reports import ManagerError
 from tests.support.processes.cluster import STEADY_TIMERS, Cluster, eventually
 from tests.support.rdb_values import VALUES

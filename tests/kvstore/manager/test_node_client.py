@@ -16,7 +16,7 @@ from kvstore.manager import node_client
 from kvstore.manager.node_client import OverloadedError, query_node
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.manager.status_table import health_summary
-from kvstore.server_commands.admin_commands import unjoined_fields
+from kvstore.node.server_commands.admin_commands import unjoined_fields
 from kvstore.settings.address import Address
 from kvstore.settings.parsing import parse_settings
 from raft.core.membership import Identity

@@ -14,9 +14,9 @@ import pytest
 
 from cluster_manager import ClusterManager, ManagerError
 from kvstore.client.login import Login
-from kvstore.daemon.last_flags import FILE_NAME, write_last_flags
 from kvstore.manager.node_client import use_login
 from kvstore.manager.ports import find_free_ports
+from kvstore.node.daemon.last_flags import FILE_NAME, write_last_flags
 from kvstore.settings.parsing import parse_settings
 from raft.storage.wal_format import IDENTITY_NAME
 from tests.raft.support.waits import eventually

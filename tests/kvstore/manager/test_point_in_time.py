@@ -19,9 +19,9 @@ from kvstore.manager import recovery_queries
 from kvstore.manager.local_node_registry import LocalNodes
 from kvstore.manager.point_in_time import PointInTimeRestore
 from kvstore.manager.timestamps import format_time
-from kvstore.persistence.snapshots import load_state_from_db_file
+from kvstore.node.persistence.snapshots import load_state_from_db_file
 from kvstore.text.progress_reports import ManagerError, silent
-from tests.kvstore.backups.test_point_in_time import write_backup
+from tests.kvstore.node.backups.test_point_in_time import write_backup
 from tests.support.member_directories import AHEAD_MS, entries, second, write_member
 from tests.support.processes.cluster import STEADY_TIMERS, Cluster
 

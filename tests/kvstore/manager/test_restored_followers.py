@@ -17,7 +17,7 @@ from kvstore.errors import ChangesGoneError
 from kvstore.manager.point_in_time import PointInTimeRestore
 from kvstore.text.progress_reports import silent
 from tests.compatibility.redis_replies.servers import redis_server
-from tests.kvstore.feeds.psync.test_real_replica import connect, contents
+from tests.kvstore.node.feeds.psync.test_real_replica import connect, contents
 from tests.simulated.whole_system.cluster import Cluster as SimulatedCluster
 from tests.simulated.whole_system.kernel.disks import MOUNT_ROOT
 from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401

@@ -2,11 +2,11 @@
 
 import pytest
 
-from kvstore.access.access_control import _NO_PASSWORD_ERROR
 from kvstore.client.login import Login
 from kvstore.client.repl import error_advice
-from kvstore.connections.connection_limit import TOO_MANY_CLIENTS
 from kvstore.errors import NO_DATA_AT_WITNESS, UNKNOWN_AT_WITNESS, AccessError
+from kvstore.node.access.access_control import _NO_PASSWORD_ERROR
+from kvstore.node.connections.connection_limit import TOO_MANY_CLIENTS
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
 
 

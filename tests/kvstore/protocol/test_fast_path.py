@@ -15,14 +15,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from benchmarks.blocks import new_store
-from kvstore.client_state.client import Client
-from kvstore.commands.request_parser import RequestParser
-from kvstore.data.engine.dirty_rows import RowSlice, ScriptWorkerRowTracker
-from kvstore.data.engine.execution_context import ExpiredKeysError
-from kvstore.data.engine.local_key_state import WatchedKeys
 from kvstore.errors import KVError
-from kvstore.execution import reads
-from kvstore.execution.request import Request
+from kvstore.node.client_state.client import Client
+from kvstore.node.execution import reads
+from kvstore.node.execution.request import Request
 from kvstore.protocol.fast_path import FastPathGets, FastPathSets
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Reply
@@ -32,14 +28,18 @@ from kvstore.protocol.resp import (
     encode_strings,
     scan_complete_requests,
 )
-from kvstore.state.entry_payload import (
+from kvstore.store.commands.request_parser import RequestParser
+from kvstore.store.data.engine.dirty_rows import RowSlice, ScriptWorkerRowTracker
+from kvstore.store.data.engine.execution_context import ExpiredKeysError
+from kvstore.store.data.engine.local_key_state import WatchedKeys
+from kvstore.store.state.entry_payload import (
     NO_ENVELOPE,
     decode_payload,
     encode_payload,
     encode_set_commands,
     merge_fast_path_sets,
 )
-from kvstore.state.store import KeyValueStore, Result
+from kvstore.store.state.store import KeyValueStore, Result
 from raft.core.limits import SHARED_ENTRY_BYTES_MAX
 from tests.support.states import NOW, small_blocks, state
 

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.protocol.json_values import FloatWithSourceText, json_or_text, text_or_json_bytes
-from tests.kvstore.commands.test_request_parser import is_linear
+from tests.kvstore.store.commands.test_request_parser import is_linear
 
 JSON_VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False)

@@ -6,14 +6,14 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.connections.listener import TCPServer
-from kvstore.data.engine.execution_context import KeyspaceEvent
-from kvstore.feeds.output_buffers import OutputBuffer
+from kvstore.node.connections.listener import TCPServer
+from kvstore.node.feeds.output_buffers import OutputBuffer
 from kvstore.protocol.keyspace_events import (
     event_messages,
     format_event_classes,
     parse_event_classes,
 )
+from kvstore.store.data.engine.execution_context import KeyspaceEvent
 from tests.support.in_process.prompt_node import RawClient
 
 

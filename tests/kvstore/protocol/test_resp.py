@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import (
     AnswerForgottenError,
     BadRequestError,
@@ -36,7 +35,8 @@ from kvstore.protocol.replies import (
     reply_size_bytes,
 )
 from kvstore.protocol.resp import ReplyParser, encode_reply, encode_short_replies
-from tests.kvstore.commands.test_request_parser import is_linear, split_into_chunks
+from kvstore.store.commands.request_parser import RequestParser
+from tests.kvstore.store.commands.test_request_parser import is_linear, split_into_chunks
 
 
 @pytest.mark.parametrize(

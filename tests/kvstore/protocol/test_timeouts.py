@@ -14,19 +14,19 @@ from kvstore.system import keepalive
 # that order were broken.
 ORDERS = {
     "a stopping node would exit before it knows whether a job has arrived": (
-        "protocol.timeouts.FINAL_ACK_WAIT_S < connections.listener.SHUTDOWN_DRAIN_S"
+        "protocol.timeouts.FINAL_ACK_WAIT_S < node.connections.listener.SHUTDOWN_DRAIN_S"
     ),
     "the manager would kill a node that still returns jobs": (
-        "connections.client_mover.MOVE_S_MAX + connections.listener.SHUTDOWN_DRAIN_S"
-        " + feeds.blocking.pop_acks.DRAIN_S < manager.manager.STOP_TIMEOUT_S"
+        "node.connections.client_mover.MOVE_S_MAX + node.connections.listener.SHUTDOWN_DRAIN_S"
+        " + node.feeds.blocking.pop_acks.DRAIN_S < manager.manager.STOP_TIMEOUT_S"
     ),
     "a migration would not wait for a job that has arrived": (
-        "feeds.blocking.pop_acks.POLL_S + feeds.blocking.pop_acks.ACK_DELAY_S"
-        " < server_commands.migration_commands.POP_ACK_WAIT_S"
+        "node.feeds.blocking.pop_acks.POLL_S + node.feeds.blocking.pop_acks.ACK_DELAY_S"
+        " < node.server_commands.migration_commands.POP_ACK_WAIT_S"
     ),
     "a subscriber's ticket would expire during its move": (
-        "connections.client_mover.MOVE_S_MAX + feeds.handover.CATCH_UP_S_MAX"
-        " < feeds.handover.BACKLOG_S"
+        "node.connections.client_mover.MOVE_S_MAX + node.feeds.handover.CATCH_UP_S_MAX"
+        " < node.feeds.handover.BACKLOG_S"
     ),
     "a stopping proxy would notice an undelivered job too late": (
         "proxy.watchdog.TICK_S_MAX + proxy.pops._ARRIVAL_S + proxy.pops._RETRY_S"
@@ -45,17 +45,17 @@ ORDERS = {
         " < protocol.timeouts.FAILOVER_TIMEOUT_S"
     ),
     "a node that works on an answer would count as silent": (
-        "peers.cluster_query.KEEPALIVE_INTERVAL_S < peers.cluster_query.TIMEOUT_S"
+        "node.peers.cluster_query.KEEPALIVE_INTERVAL_S < node.peers.cluster_query.TIMEOUT_S"
     ),
     "a health report would expire before the next one": (
-        "protocol.timeouts.CLIENT_CHECK_INTERVAL_S < peers.health_monitor.EXPIRY_S"
+        "protocol.timeouts.CLIENT_CHECK_INTERVAL_S < node.peers.health_monitor.EXPIRY_S"
     ),
     "each pause between heartbeats would count as a suspension": (
-        "feeds.tracking.redirects.HEARTBEAT_S + connections.cron.INTERVAL_S"
-        " < feeds.tracking.redirects.HEARTBEAT_GAP_S_MAX"
+        "node.feeds.tracking.redirects.HEARTBEAT_S + node.connections.cron.INTERVAL_S"
+        " < node.feeds.tracking.redirects.HEARTBEAT_GAP_S_MAX"
     ),
     "a forwarded script would time out before it is sent again": (
-        "scripts.forwarded.RESEND_S_MAX < scripts.forward_encoding.WAIT_S_MAX"
+        "node.scripts.forwarded.RESEND_S_MAX < node.scripts.forward_encoding.WAIT_S_MAX"
     ),
 }
 

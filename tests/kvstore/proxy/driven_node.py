@@ -1,7 +1,7 @@
 """A real node's request path, driven call by call from a ``VirtualLoop``.
 
 The parser, batch sessions, the executor, the store, scripts and the requeueing of pops are the
-node's own, on a ``PromptNode``. ``NodeConnection`` stands in for ``kvstore/connections/connection.py``.
+node's own, on a ``PromptNode``. ``NodeConnection`` stands in for ``kvstore/node/connections/connection.py``.
 Each call returns only when the node's threads have done their part, so a run is deterministic.
 
 Two things differ from a real cluster: a blocked BLPOP waits in ``NodeConnection``, not in the
@@ -19,14 +19,14 @@ from pathlib import Path
 from typing import Any, Final, cast
 from unittest.mock import patch
 
-from kvstore.client_state.client import Client
-from kvstore.commands.request_parser import RequestParser
-from kvstore.execution import engine
-from kvstore.execution.executor import Executor
-from kvstore.execution.request_stats import record_arrival
+from kvstore.node.client_state.client import Client
+from kvstore.node.execution import engine
+from kvstore.node.execution.executor import Executor
+from kvstore.node.execution.request_stats import record_arrival
+from kvstore.node.service.service import Service
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Encoded, join_encoded
-from kvstore.service.service import Service
+from kvstore.store.commands.request_parser import RequestParser
 from tests.raft.support.clock import SteppedClock, step_loop
 from tests.support.in_process.prompt_node import PromptNode, serving
 

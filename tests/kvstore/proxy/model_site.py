@@ -15,11 +15,11 @@ from collections.abc import Callable, Coroutine
 from contextlib import closing
 from typing import Any, Final
 
-from kvstore.connections.client_mover import STEP_S
 from kvstore.failover.commands import pack, unpack
 from kvstore.failover.discovery import DiscoveringCluster
 from kvstore.failover.link import FailoverOptions
 from kvstore.failover.nodes import KnownNode
+from kvstore.node.connections.client_mover import STEP_S
 from kvstore.proxy.command_line import SILENCE_TIMEOUT_S
 from kvstore.proxy.monitor import Monitor
 from kvstore.proxy.ordered_writer import OrderedWriter

@@ -13,7 +13,7 @@ from socket import SHUT_WR
 import pytest
 
 from kvstore.failover.sent_scripts import CONNECTION_SCRIPTS_MAX
-from kvstore.scripts.script_cache import sha_of
+from kvstore.node.scripts.script_cache import sha_of
 from kvstore.testing import Cluster
 from tests.kvstore.proxy.application import CLOSED, packed
 from tests.support.processes.cluster import ANSWER_S, STEADY_TIMERS, eventually

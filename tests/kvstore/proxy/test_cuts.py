@@ -18,9 +18,9 @@ from typing import Final
 
 import pytest
 
+from kvstore.node.scripts.script_cache import sha_of
 from kvstore.proxy.client import STALL_S
 from kvstore.proxy.reply_scanner import ReplyScanner
-from kvstore.scripts.script_cache import sha_of
 from kvstore.system.keepalive import PROMPT_S
 from tests.kvstore.proxy.cut_runs import Call, Impatience, Outcome, Scenario, State, resp, run
 from tests.kvstore.proxy.driven_node import PASSWORD, DrivenNode, driven_node

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
-from kvstore.overload.fair_queue import FairQueue
+from kvstore.node.overload.fair_queue import FairQueue
 from kvstore.proxy.client import LINGER_S
 from kvstore.system.keepalive import PROMPT_S
 from tests.simulated.whole_system.cluster import PROXY_ADDRESS, Cluster, Node, eventually

@@ -1,7 +1,7 @@
 """Subscribers behind ``kv-proxy``, and those of ``kvstore.redis``, while real nodes stop as planned.
 
 Every kind of subscriber listens to every kind of publisher in one run. The nodes' side alone is in
-``tests/kvstore/feeds/test_handover.py``.
+``tests/kvstore/node/feeds/test_handover.py``.
 """
 
 from __future__ import annotations

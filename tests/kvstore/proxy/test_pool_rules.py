@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.commands import registry
 from kvstore.failover.commands import pack
 from kvstore.failover.connection_state import ConnectionState
 from kvstore.proxy.pool_rules import STATELESS, KeepReason, find_keep_reason, predict_state
+from kvstore.store.commands import registry
 
 
 def request(line: str) -> tuple[bytes, bytes]:

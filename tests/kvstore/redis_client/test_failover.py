@@ -16,6 +16,7 @@ import pytest
 import redis
 
 import kvstore.redis.asyncio
+from kvstore.node.scripts.script_cache import sha_of
 from kvstore.redis import (
     NoNodeError,
     OutcomeUnknownError,
@@ -24,7 +25,6 @@ from kvstore.redis import (
     ReplyTimeoutError,
     UnreachableError,
 )
-from kvstore.scripts.script_cache import sha_of
 from kvstore.testing import Cluster
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
 from tests.support.processes.cluster import STEADY_TIMERS

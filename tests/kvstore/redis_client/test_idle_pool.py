@@ -12,7 +12,7 @@ import pytest
 
 import kvstore.redis
 import kvstore.redis.asyncio
-from kvstore.connections.listener import TCPServer
+from kvstore.node.connections.listener import TCPServer
 
 IDLE_COUNT = 10
 

@@ -13,8 +13,8 @@ import trustme
 
 from cluster_manager import ClusterManager
 from kv_store_server import main
-from kvstore.daemon import start_checks
 from kvstore.manager.ports import find_free_ports
+from kvstore.node.daemon import start_checks
 from kvstore.settings.parsing import parse_settings
 from kvstore.system.host_checks import ports_of_lock_holder
 from raft.core.membership import Identity, new_id

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kv_store_server import node_config
-from kvstore.service.service import Service
+from kvstore.node.service.service import Service
 from kvstore.settings.address import Address
 from kvstore.settings.config import ROWS, SETTINGS, ConfigError, OwnAddressUnknownError, Settings
 from kvstore.settings.parsing import (

@@ -6,8 +6,8 @@ import socket
 
 import pytest
 
-from kvstore.client_state.client_socket import ClientSocket
-from kvstore.connections.connection_limit import accept_client
+from kvstore.node.client_state.client_socket import ClientSocket
+from kvstore.node.connections.connection_limit import accept_client
 from kvstore.settings.parsing import parse_settings
 from raft.transport.sockets import listen
 

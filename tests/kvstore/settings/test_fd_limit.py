@@ -8,7 +8,7 @@ import socket
 import pytest
 import redis
 
-from kvstore.connections.listener import TCPServer
+from kvstore.node.connections.listener import TCPServer
 from kvstore.settings import fd_limit
 from tests.support.in_process.prompt_node import client_of
 

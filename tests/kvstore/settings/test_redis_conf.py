@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from cluster_manager import ClusterManager
-from kvstore.access.acl_file import read_first_users
 from kvstore.client.load_input import LoadError, open_input
-from kvstore.server_commands.config_parameters import PARAMETERS
+from kvstore.node.access.acl_file import read_first_users
+from kvstore.node.server_commands.config_parameters import PARAMETERS
 from kvstore.settings import parsing
 from kvstore.settings.config import SETTINGS, ConfigError
 from kvstore.settings.noop_redis_settings import NOT_HONORED, SETTABLE

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.feeds import client_sockets
-from kvstore.memory import free_pools
+from kvstore.node.feeds import client_sockets
+from kvstore.node.memory import free_pools
 from kvstore.settings.cgroups import cgroup_directories
 from kvstore.system import keepalive
 from raft.transport.sockets import is_closed_by_peer

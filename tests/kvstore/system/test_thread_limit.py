@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.connections.listener import TCPServer
-from kvstore.connections.unix_socket import listen_at
-from kvstore.http.server import HttpServer
+from kvstore.node.connections.listener import TCPServer
+from kvstore.node.connections.unix_socket import listen_at
+from kvstore.node.http.server import HttpServer
 from kvstore.system import thread_limit
 from kvstore.system.thread_limit import TaskLimit
 from raft.transport.sockets import listen

@@ -11,9 +11,9 @@ from types import ModuleType
 
 import pytest
 
-from kvstore.http.metrics import METRICS
-from tests.kvstore.http.test_access import http_port
-from tests.kvstore.http.test_server import fetch
+from kvstore.node.http.metrics import METRICS
+from tests.kvstore.node.http.test_access import http_port
+from tests.kvstore.node.http.test_server import fetch
 
 ROOT = Path(__file__).parents[3]
 RULES = ROOT / "deploy/alerts.yml"

@@ -1,6 +1,6 @@
 """Clients that send batches with ``ONCE``, and resume a batch at any server when an answer is late.
 
-The servers' side imitates ``kvstore/execution/resume.py``. The checks for each session are:
+The servers' side imitates ``kvstore/node/execution/resume.py``. The checks for each session are:
 
 - Each command is executed at most once, in the order of batches and positions.
 - No attempt executes anything after a later attempt has fenced it.
@@ -21,9 +21,9 @@ from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import CRLF, parse_fast_path_sets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.resp import encode_reply, encode_request
-from kvstore.state import batch_sessions
-from kvstore.state.batch_sessions import BatchExpiredError, ResumeError
-from kvstore.state.entry_payload import (
+from kvstore.store.state import batch_sessions
+from kvstore.store.state.batch_sessions import BatchExpiredError, ResumeError
+from kvstore.store.state.entry_payload import (
     NO_ENVELOPE,
     Envelope,
     Write,

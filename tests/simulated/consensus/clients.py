@@ -24,7 +24,7 @@ from kvstore.errors import (
     SerialReusedError,
 )
 from kvstore.protocol.replies import NULL_ARRAY, DeduplicatedReply, Reply
-from kvstore.state.entry_payload import decode_payload
+from kvstore.store.state.entry_payload import decode_payload
 from raft.core.membership import MemberId
 from tests.simulated.consensus.clocks import STARTED_MS
 from tests.simulated.consensus.invariants import ViolationError

@@ -33,9 +33,9 @@ from contextlib import nullcontext
 from functools import partial
 from itertools import chain, islice
 
-from kvstore.data.engine.dirty_rows import RowSlice
-from kvstore.state.entry_payload import decode_payload, with_timestamp
-from kvstore.state.store import Flush, Result
+from kvstore.store.data.engine.dirty_rows import RowSlice
+from kvstore.store.state.entry_payload import decode_payload, with_timestamp
+from kvstore.store.state.store import Flush, Result
 from kvstore.version import OLDEST_PEER, PROGRAM
 from raft.apply.cluster_clock import ClusterClock
 from raft.apply.hash_check import HashCheck
@@ -210,7 +210,7 @@ class SimServer(ObservedServer):
         self.is_leaving = False
         self.lonely_ticks = 0
 
-    # ---- The interface that kvstore/state/internal_entries.py needs ----
+    # ---- The interface that kvstore/store/state/internal_entries.py needs ----
 
     def versions(self) -> Sequence[PeerVersion]:
         others = (m.member_id for m in self.core.membership.members if m.member_id != self.name)

@@ -27,9 +27,9 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from kvstore.data.engine.dirty_rows import KeyRow
 from kvstore.protocol.replies import Argv
-from kvstore.state.store import KeyValueStore, Result
+from kvstore.store.data.engine.dirty_rows import KeyRow
+from kvstore.store.state.store import KeyValueStore, Result
 from raft.core.consensus import RaftCore
 from raft.core.entries import Entry, EntryKind
 from raft.core.membership import MemberId, Membership

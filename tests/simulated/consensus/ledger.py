@@ -17,7 +17,7 @@ from kvstore.errors import (
     SerialReusedError,
 )
 from kvstore.protocol.replies import DeduplicatedReply, Reply
-from kvstore.state.entry_payload import decode_payload, with_timestamp
+from kvstore.store.state.entry_payload import decode_payload, with_timestamp
 from raft.core.entries import Entry
 from raft.core.ready import Role
 from tests.simulated.consensus.world import TICK_MS

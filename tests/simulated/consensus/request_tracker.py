@@ -12,8 +12,13 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from kvstore.protocol.replies import Argv
-from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch, encode_payload, with_timestamp
-from kvstore.state.internal_entries import purge_request
+from kvstore.store.state.entry_payload import (
+    NO_ENVELOPE,
+    encode_batch,
+    encode_payload,
+    with_timestamp,
+)
+from kvstore.store.state.internal_entries import purge_request
 from kvstore.version import OLDEST_PEER
 from raft.core.chunks import ChunkAssembler, ChunkOutcome
 from raft.core.entries import Entry

@@ -1,4 +1,4 @@
-"""A simulated server's handling of client requests, in place of ``kvstore/connections/``.
+"""A simulated server's handling of client requests, in place of ``kvstore/node/connections/``.
 
 A refused request was certainly not executed. A request without an answer may have been.
 """
@@ -11,17 +11,17 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.errors import BadRequestError
 from kvstore.protocol.replies import Reply
-from kvstore.state.entry_payload import (
+from kvstore.store.data.engine.execution_context import ExpiredKeysError
+from kvstore.store.state.entry_payload import (
     decode_payload,
     encode_payload,
     pack_into_entries,
     split_envelope,
 )
-from kvstore.state.internal_entries import purge_request
-from kvstore.state.store import Result
+from kvstore.store.state.internal_entries import purge_request
+from kvstore.store.state.store import Result
 from raft.core.entries import Entry
 from raft.core.errors import BusyError, NoLeaderError, OutcomeUnknownError, RaftError
 from raft.core.membership import MemberId

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from kvstore.state.entry_payload import Write, decode_payload
+from kvstore.store.state.entry_payload import Write, decode_payload
 from tests.raft.support import raft_servers
 
 

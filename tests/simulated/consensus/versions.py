@@ -13,13 +13,13 @@ from functools import cache
 from types import ModuleType
 from typing import Any, Final
 
-import kvstore.commands.dispatch
-import kvstore.commands.registry
-import kvstore.state.internal_entries
-import kvstore.state.store
-from kvstore.data.engine.keyspace import Keyspace
+import kvstore.store.commands.dispatch
+import kvstore.store.commands.registry
+import kvstore.store.state.internal_entries
+import kvstore.store.state.store
 from kvstore.protocol.command_spec import ONE_KEY, CommandSpec
 from kvstore.protocol.replies import Argv, Reply
+from kvstore.store.data.engine.keyspace import Keyspace
 from kvstore.version import OLDEST_PEER, PROGRAM
 from raft.core.messages import PeerVersion
 from tests.support.program import ROOT
@@ -27,8 +27,12 @@ from tests.support.program import ROOT
 NEXT: Final = PeerVersion(PROGRAM.level + 1, "next")
 # The modules that are copied for each version, in dependency order.
 _MODULES: Final = (
-    *("kvstore.version", "kvstore.commands.registry", "kvstore.commands.dispatch"),
-    *("kvstore.state.unacked_pops", "kvstore.state.store", "kvstore.state.internal_entries"),
+    *("kvstore.version", "kvstore.store.commands.registry", "kvstore.store.commands.dispatch"),
+    *(
+        "kvstore.store.state.unacked_pops",
+        "kvstore.store.state.store",
+        "kvstore.store.state.internal_entries",
+    ),
 )
 
 
@@ -38,11 +42,11 @@ class SimProgram:
     def __init__(self, program: PeerVersion, modules: Mapping[str, ModuleType]) -> None:
         self.program = program
         self.level = program.level
-        self.commands: Any = modules["kvstore.commands.registry"]
-        self.functions: Any = modules["kvstore.commands.dispatch"]
-        self.cron: Any = modules["kvstore.state.internal_entries"]
-        store = modules["kvstore.state.store"]
-        self.store: type[kvstore.state.store.KeyValueStore] = store.KeyValueStore
+        self.commands: Any = modules["kvstore.store.commands.registry"]
+        self.functions: Any = modules["kvstore.store.commands.dispatch"]
+        self.cron: Any = modules["kvstore.store.state.internal_entries"]
+        store = modules["kvstore.store.state.store"]
+        self.store: type[kvstore.store.state.store.KeyValueStore] = store.KeyValueStore
 
 
 @cache

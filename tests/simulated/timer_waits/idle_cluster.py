@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from unittest.mock import patch
 
 from kv_store_server import Server
-from kvstore.feeds.psync import replica_server
+from kvstore.node.feeds.psync import replica_server
 from raft.core import leadership
 from raft.core.entries import Entry, EntryKind
 from raft.requests import commit_subscription

@@ -9,9 +9,9 @@ from unittest.mock import patch
 import pytest
 
 from kv_store_server import Server
-from kvstore.connections.cron import ServerCron
-from kvstore.connections.listener import TCPServer
-from kvstore.statistics.stats import RateMeter
+from kvstore.node.connections.cron import ServerCron
+from kvstore.node.connections.listener import TCPServer
+from kvstore.node.statistics.stats import RateMeter
 from raft.apply.hash_check import HashCheck
 from raft.core.consensus import RaftCore
 from raft.driver.cron import Cron

@@ -22,14 +22,14 @@ PLANTED_BUGS = (
     Mutant(
         "busy-client-is-closed-as-idle",
         "a node closes a client that has been idle for only half of the setting timeout",
-        "kvstore/connections/client_timeouts.py",
+        "kvstore/node/connections/client_timeouts.py",
         "        if 0 < limit_s < now_s - at_s:\n",
         "        if 0 < limit_s / 2 < now_s - at_s:\n",
     ),
     Mutant(
         "resume-forgets-its-progress",
         "a resumed batch begins at its first command, and so fails",
-        "kvstore/execution/resume.py",
+        "kvstore/node/execution/resume.py",
         "cls(session.done_count, replies,",
         "cls(0, replies,",
     ),
@@ -57,14 +57,14 @@ PLANTED_BUGS = (
     Mutant(
         "batch-misses-its-wake-up",
         "writes behind a batch wait for their timer, although that batch is done",
-        "kvstore/connections/batch.py",
+        "kvstore/node/connections/batch.py",
         "        if self._writes.requests or self._early_ack_writes.requests:\n            self.step.schedule()\n",
         "",
     ),
     Mutant(
         "popped-element-is-not-watched",
         "a node stops visiting a connection although its popped element is not acknowledged",
-        "kvstore/connections/client_timeouts.py",
+        "kvstore/node/connections/client_timeouts.py",
         " or pops.needs_check\n",
         "\n",
     ),

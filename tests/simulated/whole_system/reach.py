@@ -8,19 +8,8 @@ from collections.abc import Collection, Iterator
 from tests.simulated.whole_system.kernel.instrumentation import ROOT, list_functions
 
 PACKAGES = (
-    *(
-        f"kvstore/{name}"
-        for name in (
-            "connections",
-            "execution",
-            "client_state",
-            "service",
-            "feeds",
-            "scripts",
-            "proxy",
-            "failover",
-        )
-    ),
+    *(f"kvstore/node/{name}" for name in ("connections", "execution", "client_state", "service")),
+    *(f"kvstore/{name}" for name in ("node/feeds", "node/scripts", "proxy", "failover")),
     *(f"raft/{name}" for name in ("core", "driver", "storage", "transport")),
 )
 

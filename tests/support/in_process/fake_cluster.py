@@ -21,10 +21,6 @@ from types import TracebackType
 from typing import Self
 
 from kvstore.client.call_retries import OPEN_SESSION
-from kvstore.commands.dispatch import validate
-from kvstore.commands.registry import unwrap_session
-from kvstore.commands.request_parser import RequestParser
-from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.errors import (
     AccessError,
     KVError,
@@ -34,10 +30,14 @@ from kvstore.errors import (
 )
 from kvstore.protocol.replies import OK, DeduplicatedReply, Reply, SimpleString
 from kvstore.protocol.resp import encode_reply
-from kvstore.state.entry_payload import encode_payload, split_envelope
-from kvstore.state.internal_entries import purge_request
-from kvstore.state.store import KeyValueStore
-from kvstore.state.transactions import encode_exec
+from kvstore.store.commands.dispatch import validate
+from kvstore.store.commands.registry import unwrap_session
+from kvstore.store.commands.request_parser import RequestParser
+from kvstore.store.data.engine.execution_context import ExpiredKeysError
+from kvstore.store.state.entry_payload import encode_payload, split_envelope
+from kvstore.store.state.internal_entries import purge_request
+from kvstore.store.state.store import KeyValueStore
+from kvstore.store.state.transactions import encode_exec
 from kvstore.version import PROGRAM
 from raft.util.libc import IS_LINUX
 from tests.support.in_process.prompt_node import agree_on

@@ -23,12 +23,12 @@ from typing import Any, Final, TypeVar
 from unittest.mock import patch
 
 import kv_store_server
-from kvstore.connections import listener
 from kvstore.errors import KVError
+from kvstore.node.connections import listener
+from kvstore.node.watchdog import dependency_checks
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.settings.parsing import parse_settings
-from kvstore.watchdog import dependency_checks
 from raft.core.messages import AppendEntries, Message
 from raft.core.ready import Role
 from raft.driver import snapshots

@@ -17,17 +17,17 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from kvstore.connections.listener import TCPServer
-from kvstore.feeds.blocking.blocked_client import BlockedClient
-from kvstore.persistence.state_db import StateDb
-from kvstore.persistence.state_machine import StoreMachine
+from kvstore.node.connections.listener import TCPServer
+from kvstore.node.feeds.blocking.blocked_client import BlockedClient
+from kvstore.node.persistence.state_db import StateDb
+from kvstore.node.persistence.state_machine import StoreMachine
+from kvstore.node.server_commands import replicated_config
+from kvstore.node.service.service import Service
 from kvstore.protocol.resp import encode_request
-from kvstore.server_commands import replicated_config
-from kvstore.service.service import Service
 from kvstore.settings.parsing import parse_settings
-from kvstore.state.entry_payload import encode_payload
-from kvstore.state.internal_entries import purge_request
-from kvstore.state.store import KeyValueStore
+from kvstore.store.state.entry_payload import encode_payload
+from kvstore.store.state.internal_entries import purge_request
+from kvstore.store.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from raft.core.config import NodeConfig
 from raft.core.entries import Entry, EntryKind

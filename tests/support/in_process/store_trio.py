@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvstore.persistence.state_db import StateDb
-from kvstore.persistence.state_machine import StoreMachine
+from kvstore.node.persistence.state_db import StateDb
+from kvstore.node.persistence.state_machine import StoreMachine
 from kvstore.protocol.replies import Reply
-from kvstore.state.entry_payload import encode_payload
+from kvstore.store.state.entry_payload import encode_payload
 from tests.raft.support.trio import BaseServer, BaseTrio
 from tests.support.states import read_one
 

@@ -5,7 +5,7 @@ Rule 2: a wait is a condition with a deadline (``eventually``), never a sleep. I
 the last lines of the nodes' logs.
 
 Nodes are started and killed through ``kvstore/manager/manager.py``, which has its own tests. Used by
-``test_replication.py`` and ``tests/kvstore/connections/test_server.py``.
+``test_replication.py`` and ``tests/kvstore/node/connections/test_server.py``.
 """
 
 from __future__ import annotations

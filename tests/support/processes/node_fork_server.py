@@ -20,7 +20,9 @@ from pathlib import Path
 from typing import Final
 
 # Values that the server generates at import time, and that each fork must generate again.
-OF_ONE_PROCESS: Final = {("kvstore.server_commands.info", "_RUN_ID"): lambda: secrets.token_hex(20)}
+OF_ONE_PROCESS: Final = {
+    ("kvstore.node.server_commands.info", "_RUN_ID"): lambda: secrets.token_hex(20)
+}
 
 
 def main() -> None:

@@ -14,7 +14,7 @@ ROW = """    node_condition(
 
 if __name__ == "__main__":
     sys.path[0] = str(SCRIPT.parents[3])
-    spec = find_spec("kvstore.execution.admission")
+    spec = find_spec("kvstore.node.execution.admission")
     source = Path(spec.origin).read_text()
     end = source.index("\n)\n", source.index("\nCONDITIONS: ")) + 1
     sys.modules[spec.name] = module = module_from_spec(spec)

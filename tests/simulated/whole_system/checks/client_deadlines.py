@@ -6,8 +6,8 @@ index.
 
 from __future__ import annotations
 
-from kvstore.connections.client_timeouts import ClientTimeouts
-from kvstore.connections.connection_states import BATCHED, IDLE, LISTENING
+from kvstore.node.connections.client_timeouts import ClientTimeouts
+from kvstore.node.connections.connection_states import BATCHED, IDLE, LISTENING
 from tests.simulated.whole_system.checks.wakeups import _is_being_changed
 from tests.simulated.whole_system.history import history
 from tests.simulated.whole_system.kernel.scheduler import kernel

@@ -11,9 +11,9 @@ import sys
 from collections.abc import Iterator
 from traceback import walk_stack
 
-from kvstore.connections import batch
-from kvstore.feeds.blocking import blocked_clients, pop_acks
-from kvstore.statistics import recent
+from kvstore.node.connections import batch
+from kvstore.node.feeds.blocking import blocked_clients, pop_acks
+from kvstore.node.statistics import recent
 from raft.transport import pacer
 from raft.transport.event_loop import EventLoop
 from tests.simulated.whole_system.history import history

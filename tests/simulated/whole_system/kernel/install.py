@@ -292,16 +292,16 @@ def _replace_seams(version: str = "") -> None:
             "file_system_type": disks.read_file_system_type,
         },
         # These functions would read or change the real process.
-        "kvstore.persistence.state_schema": {"keep_temporary_files_in": _do_nothing},
+        "kvstore.node.persistence.state_schema": {"keep_temporary_files_in": _do_nothing},
         "kvstore.system.background_process": {"_lower_priority": _do_nothing},
-        "kvstore.memory.resident_memory": {"read_proc_file": read_no_file},
-        "kvstore.scripts.worker_process": {"_set_resource_limits": _do_nothing},
+        "kvstore.node.memory.resident_memory": {"read_proc_file": read_no_file},
+        "kvstore.node.scripts.worker_process": {"_set_resource_limits": _do_nothing},
         "kvstore.system.host_checks": {"_process_listening_on": _do_nothing},
-        "kvstore.daemon.log_output": {"configure_logging": _do_nothing},
+        "kvstore.node.daemon.log_output": {"configure_logging": _do_nothing},
     }
     memory = {"physical_memory_bytes": lambda: MEMORY_BYTES}
     if version:
-        seams["kvstore.state.memory_budget"] = memory
+        seams["kvstore.store.state.memory_budget"] = memory
     else:
         memory["read_pools"] = lambda: own_program().machine.memory_pools
         seams["kvstore.system.memory_pools"] = memory

@@ -13,7 +13,7 @@ import time
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 
-from kvstore.commands.registry import COMMANDS
+from kvstore.store.commands.registry import COMMANDS
 from tests.compatibility.redis_replies.histories import HistoryGenerator
 from tests.simulated.whole_system.clients import Client, Route
 from tests.simulated.whole_system.cluster import HTTP_PORT

@@ -28,7 +28,7 @@ _INCREMENT = "return redis.call('INCR', KEYS[1])"
 
 
 class _BatchSession:
-    """The client's side of a ``ONCE`` session: see ``kvstore/client_state/batch_session.py``."""
+    """The client's side of a ``ONCE`` session: see ``kvstore/node/client_state/batch_session.py``."""
 
     def __init__(self, session_id: int) -> None:
         self.id, self.batch, self.hello_ns = session_id, 0, 0

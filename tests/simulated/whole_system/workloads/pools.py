@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from random import Random
 
-from kvstore.client_state.client_socket import ClientSocket
+from kvstore.node.client_state.client_socket import ClientSocket
 from tests.simulated.whole_system.clients import Client, Outcome, Route
 from tests.simulated.whole_system.cluster import PROXY_ADDRESS
 from tests.simulated.whole_system.connections import Connection, Error, Login, require

@@ -1,0 +1,379 @@
+"""Splits a client's pipeline into groups of consecutive commands that can execute together.
+
+Such a group is a ``Request``. Each request costs a round trip between nodes, so requests are made
+as long as possible. Consecutive writes, scripts and transactions form one request, along with the
+short reads between them. The event loop and the clients' threads both use this module, so they
+split at the same points.
+
+While other clients are active, a request also ends once it holds a *quantum* of work, which is a
+few milliseconds of processor time (``kvstore/node/overload/fair_queue.py``). A transaction is never
+split.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache
+from itertools import islice
+from typing import Final, NamedTuple, cast
+
+from kvstore.errors import KVError, TooLargeError
+from kvstore.node.client_state.client import Client
+from kvstore.node.execution.admission import admit, check_request, is_fully_available
+from kvstore.node.execution.multi import watch_error
+from kvstore.node.execution.request import (
+    MixedPipeline,
+    PipelinedTransaction,
+    PopAck,
+    Request,
+    RequestKind,
+    TransactionPipeline,
+    Watch,
+)
+from kvstore.node.execution.request_cost import command_cost_s, request_cost_s
+from kvstore.node.persistence.rewrites import is_swap
+from kvstore.node.service.proposals import as_logged
+from kvstore.protocol.command_spec import CommandSpec
+from kvstore.protocol.parser import ParsedRequest
+from kvstore.protocol.replies import Argv
+from kvstore.store.commands import registry
+from kvstore.store.state.transactions import CommandQueue
+
+# A longer pipeline is split into several proposals.
+REQUEST_COMMANDS_MAX: Final = 1024
+# How many pipelined commands to examine when building one request. The factor is 3 because MULTI
+# and EXEC don't count toward REQUEST_COMMANDS_MAX, and may surround every command.
+_ITEMS_MAX: Final = 3 * REQUEST_COMMANDS_MAX
+PIPELINE_REQUEST_BYTES_MAX: Final = 4 * 1024 * 1024
+# Pipelined writes execute as one request, even with up to this many reads or PINGs between two of
+# them.
+READS_BETWEEN_WRITES_MAX: Final = 10
+# Ordinary commands between two scripts are sent to the script worker together with those scripts,
+# but only up to this many. More become a separate request, because the store executes them faster.
+COMMANDS_BETWEEN_SCRIPTS_MAX: Final = 50
+
+_STORE_KINDS: Final[Sequence[RequestKind]] = ("write", "read", "script")
+_READ_ONLY_KINDS: Final = ("read", "call")  # These change nothing and run no script.
+
+
+def next_request(
+    client: Client, items: Sequence[ParsedRequest], start: int, spec: CommandSpec
+) -> tuple[Request | None, int]:
+    """Group ``items[start]`` with the following commands that can execute together with it.
+
+    ``spec`` is the spec of ``items[start]``, which must have passed ``admit``. Returns the group as
+    a ``Request``, and the index after its last command. The request is None if the first command
+    does not touch the store, and needs a handler instead, as PING does.
+    """
+    first = items[start]
+    assert not isinstance(first, KVError)
+    if may_block(spec, first):
+        return Request(client, [first], "wait"), start + 1
+    if not (spec.is_for_store or spec.name == "MULTI"):
+        is_watch = spec.name == "WATCH" and watch_error(client, first) is None
+        return Watch(client, first) if is_watch else None, start + 1
+    if spec.name == "ONCE":
+        return PopAck(client, [first], "write"), start + 1
+    if len(items) == start + 1:  # A single command is the common case.
+        request_kind = _grouping_traits_of(spec).kind
+        return Request(client, [first], request_kind) if request_kind else None, start + 1
+    pipeline = _RequestBuilder(client, items[start : start + _ITEMS_MAX], spec)
+    request = pipeline.build(is_last=start + _ITEMS_MAX >= len(items))
+    return request, start + (len(request.sent_commands()) if request else 1)
+
+
+def may_block(spec: CommandSpec, argv: Argv) -> bool:
+    """Whether a command blocks when no element is available. ``argv`` must be valid."""
+    return "blocking" in spec.flags and registry.wait_ms(argv) is not None
+
+
+def unfinished_multi_length(items: Sequence[ParsedRequest]) -> int:
+    """Return how many commands at the end of ``items`` belong to a MULTI without an EXEC yet.
+
+    The caller holds them back, to run the whole transaction as one request. Returns 0 if they are
+    already too many or too large for one request.
+    """
+    size_bytes = 0
+    for count, item in enumerate(islice(reversed(items), REQUEST_COMMANDS_MAX), 1):
+        if isinstance(item, KVError) or item[0].upper() in (b"EXEC", b"DISCARD"):
+            return 0
+        size_bytes += sum(map(len, item))
+        if size_bytes > PIPELINE_REQUEST_BYTES_MAX:
+            return 0
+        if item[0].upper() == b"MULTI":
+            return count
+    return 0
+
+
+class _GroupingTraits(NamedTuple):
+    """The properties of a command or transaction that decide what it can be grouped with."""
+
+    kind: RequestKind | None  # None if the command must execute alone.
+    is_long: bool  # It is a read that may be too slow to run between other commands.
+    excludes_scripts: bool  # It can't be in the same request as a script.
+
+
+@cache  # There are only a few hundred specs.
+def _grouping_traits_of(spec: CommandSpec) -> _GroupingTraits:
+    flags, name = spec.flags, spec.name
+    request_kind = next(
+        (request_kind for request_kind in _STORE_KINDS if request_kind in flags),
+        "call" if "in_batch" in flags else None,
+    )
+    # Treat DBSIZE as slow, to keep it out of requests that contain scripts. Those run in the script
+    # worker, which would have to fetch all key names to count them.
+    is_slow = "fast" not in flags or name == "DBSIZE"
+    # The reads and writes that are grouped with a script run in the script worker, which can't
+    # execute the SESSION commands. A PUBLISH (flag "primary") would run on the server, after the
+    # worker is done. Its message would then follow those that later scripts publish.
+    excludes_scripts = spec.group == "session" or "primary" in flags
+    excludes_scripts |= is_slow and "logged" in flags
+    return _GroupingTraits(request_kind, is_slow and request_kind == "read", excludes_scripts)
+
+
+class _RequestBuilder:
+    """Builds a ``Request`` from as many of a pipeline's first commands as can run together."""
+
+    def __init__(self, client: Client, items: Sequence[ParsedRequest], first: CommandSpec) -> None:
+        """``items`` are the pipelined commands, and ``first`` is the spec of ``items[0]``."""
+        self._client = client
+        self._items = items
+        is_available = is_fully_available(client.service)
+        self._may_mix_kinds = _may_mix_kinds(client, is_available=is_available)
+        self._check = check_request if is_available else admit
+        self._may_inline_transactions = _may_inline_transactions(client)
+        self._split_points = client.service.blocked_clients.pipeline_splitter(client.database)
+        self._next_spec: CommandSpec | KVError = first
+        self._count = 0  # The number of items consumed so far.
+        # A node that is out of memory or disk space still allows a few writes from a client that
+        # has popped a job, so that the client can finish the job. Each write must be counted
+        # against that allowance before the next is checked. So in that case the request that is
+        # built here gets only one command or transaction.
+        uses_reserve = client.reserve_claim.writes_left and client.service.write_rejection()
+        self._commands_left = 1 if uses_reserve else REQUEST_COMMANDS_MAX
+        self._size_bytes = 0
+        self._cost_s = 0.0
+        self._quantum_s = client.service.fair_queue.quantum_for(client.flow)
+        # What the request holds so far, in order. Each element is either a transaction, or a run of
+        # commands outside MULTI. A run is two parallel lists: the commands, and their kinds
+        # ("read", "write" and so on).
+        self._segments: list[
+            PipelinedTransaction | tuple[Sequence[Argv], Sequence[RequestKind]]
+        ] = []
+        # The latest commands outside MULTI, which are not in ``_segments`` yet.
+        self._commands: list[Argv] = []
+        self._kinds: list[RequestKind] = []
+        # "read" if all commands so far are reads, "write" if all are writes, and so on. None for a
+        # mixture, and for scripts.
+        self._uniform_kind: RequestKind | None = None
+        # The length of ``_commands`` up to and including its last write or script. That many
+        # commands are certain to go into the request that is being built. The reads after them may
+        # be left for the next request.
+        self._included_count = 0
+        self._has_long = False  # The commands so far include a read that may be slow.
+        self._has_script = self._excludes_scripts = False
+        self._since_script_count = 0  # The number of commands since the last script.
+
+    def build(self, *, is_last: bool) -> Request | None:
+        """Combine as many of the pipeline's next commands as possible into one request.
+
+        Returns None if they begin with a transaction that must be queued command by command.
+        ``is_last`` means that the pipeline ends with these commands, as far as we know.
+        """
+        while self._consume_next():
+            if self._count < len(self._items):
+                self._next_spec = self._check(self._client, self._items[self._count])
+        is_end = is_last and self._count == len(self._items)
+        if not (self._segments or self._included_count):
+            # There is no write or script, so the request consists of the leading reads. It ends
+            # before the first command that does not touch the store (kind "call"), such as PING.
+            self._included_count = (*self._kinds, "call").index("call")
+        elif is_end and not self._has_long and "call" not in self._kinds[self._included_count :]:
+            # The pipeline ends with reads. Run them together with the writes, which saves a
+            # separate read barrier.
+            self._included_count = len(self._commands)
+        self._close_segment()
+        members = [
+            each if isinstance(each, Request) else self._build_non_multi_request(*each)
+            for each in self._segments
+        ]
+        if not members:
+            return None
+        request = TransactionPipeline(self._client, members) if len(members) > 1 else members[0]
+        request.cost_s = self._cost_s
+        return request
+
+    def _build_non_multi_request(
+        self, commands: Sequence[Argv], kinds: Sequence[RequestKind]
+    ) -> Request:
+        """Build the request for a sequence of commands outside of any transaction."""
+        only_reads = self._uniform_kind == "read" or len(self._segments) == 1
+        is_uniform = len({*kinds}) == 1 and (kinds[0] not in _READ_ONLY_KINDS or only_reads)
+        return (
+            Request(self._client, commands, kinds[0])
+            if is_uniform
+            else MixedPipeline(self._client, commands, kinds)
+        )
+
+    def _close_segment(self) -> None:
+        """Move the current run of commands outside MULTI to ``_segments``, and start a new run."""
+        if self._included_count:
+            self._segments.append(
+                (self._commands[: self._included_count], self._kinds[: self._included_count])
+            )
+        self._commands, self._kinds, self._included_count = [], [], 0
+
+    def _consume_next(self) -> bool:
+        """Add the pipeline's next command or transaction to the group that executes together.
+
+        Return False if it can't be added. For example, LLEN can't join an LPUSH while another
+        client is blocked on that list. The blocked client must get the element before LLEN runs.
+        """
+        is_full = self._commands_left <= 0 or self._size_bytes >= PIPELINE_REQUEST_BYTES_MAX
+        if is_full or self._cost_s >= self._quantum_s or self._count == len(self._items):
+            return False
+        item, spec = self._items[self._count], self._next_spec
+        if isinstance(item, KVError) or isinstance(spec, KVError):
+            return False
+        if spec.name == "MULTI":
+            return self._consume_transaction()
+        if self._count and is_swap(spec, item):
+            # SWAPDB needs its own check for disk space, which is part of ``admit``. But ``_check``
+            # may skip that part, so only the first command is certain to have passed it. End the
+            # request here, and let SWAPDB begin the next.
+            return False
+        traits = _grouping_traits_of(spec)
+        if (
+            traits.kind is None
+            or spec.name == "ONCE"
+            or may_block(spec, item)
+            or not self._fits(traits, 1)
+        ):
+            return False
+        if self._split_points.must_split_before(item):
+            return False
+        self._commands.append(item)
+        self._kinds.append(traits.kind)
+        size_bytes = sum(map(len, item))
+        self._cost_s += command_cost_s(self._client, spec, item, size_bytes)
+        self._record_consumed(traits, 1, size_bytes)
+        self._count += 1
+        if traits.kind not in _READ_ONLY_KINDS:
+            self._included_count = len(self._commands)
+        return True
+
+    def _consume_transaction(self) -> bool:
+        """Add a whole MULTI ... EXEC to the request, if it has only reads, writes and scripts.
+
+        Otherwise return False, and ``multi.py`` queues the commands one by one.
+        """
+        if not (self._may_inline_transactions and self._may_mix_kinds):
+            return False
+        client = self._client
+        queue = CommandQueue(client.database, client.service.store.databases.check)
+        argvs: list[Argv] = []
+        is_long = excludes_scripts = is_cut = False
+        for at in range(self._count + 1, len(self._items)):
+            item = self._items[at]
+            spec = self._check(client, item)
+            if isinstance(item, KVError) or isinstance(spec, KVError):
+                return False
+            if spec.name == "EXEC":
+                break
+            if not spec.is_for_store or "immediate" in spec.flags:
+                return False
+            try:
+                queue.add(spec, as_logged(item))
+            except TooLargeError:
+                return False
+            argvs.append(item)
+            traits = _grouping_traits_of(spec)
+            is_long |= traits.is_long
+            excludes_scripts |= traits.excludes_scripts
+            # Call ``must_split_before`` for every command, even after it has returned True. It also
+            # records which keys are pushed to.
+            is_cut |= self._split_points.must_split_before(item)
+        else:
+            return False
+        if not argvs:
+            return False
+        sent = cast("Sequence[Argv]", self._items[self._count : at + 1])
+        transaction = PipelinedTransaction(client, queue.store_commands(), sent)
+        if client.service.rewrite_error(transaction.commands_with_databases()):
+            return False
+        traits = _GroupingTraits(
+            transaction.kind, is_long and transaction.kind == "read", excludes_scripts
+        )
+        if self._count and (is_cut or not self._fits(traits, len(argvs))):
+            return False
+        self._included_count = len(self._commands)
+        self._close_segment()
+        self._segments.append(transaction)
+        self._cost_s += request_cost_s(transaction)
+        self._record_consumed(traits, len(argvs), queue.size_bytes)
+        self._count = at + 1
+        return True
+
+    def _fits(self, traits: _GroupingTraits, count: int) -> bool:
+        """Whether the next ``count`` commands can execute together with those taken so far."""
+        if traits.kind == self._uniform_kind or not self._count:
+            return True
+        between = len(self._commands) - self._included_count
+        if traits.kind in _READ_ONLY_KINDS:
+            between += count
+        if (
+            self._has_long
+            or traits.is_long
+            or between > READS_BETWEEN_WRITES_MAX
+            or not self._may_mix_kinds
+        ):
+            return False
+        beside = (
+            self._since_script_count
+            if traits.kind == "script"
+            else self._since_script_count + count
+        )
+        is_near = beside <= COMMANDS_BETWEEN_SCRIPTS_MAX and not (
+            self._excludes_scripts or traits.excludes_scripts
+        )
+        return is_near or not (self._has_script or traits.kind == "script")
+
+    def _record_consumed(self, traits: _GroupingTraits, count: int, size_bytes: int) -> None:
+        if not self._count and traits.kind != "script":
+            self._uniform_kind = traits.kind
+        elif traits.kind != self._uniform_kind:
+            self._uniform_kind = None
+        self._commands_left -= count
+        self._size_bytes += size_bytes
+        self._has_long |= traits.is_long
+        self._excludes_scripts |= traits.excludes_scripts
+        if traits.kind == "script":
+            self._has_script, self._since_script_count = True, 0
+        else:
+            self._since_script_count += count
+
+
+def _may_mix_kinds(client: Client, *, is_available: bool) -> bool:
+    """Whether this client's pipelined reads, writes and scripts may be grouped with each other.
+
+    The answer is no in these cases:
+
+    - The client is READONLY, gets push messages, or has tracking on.
+    - CLIENT PAUSE is active, or the data has been migrated away.
+    - The node is out of memory or disk space. An earlier command may free the space that a later
+      one needs, so the later one must be checked after the earlier one has run.
+    """
+    service = client.service
+    is_quiet = client.output_buffer is None and client.cache is None and not service.pause.is_active
+    accepts_writes = is_available or not (service.write_rejection() or service.store.migrated_error)
+    return is_quiet and accepts_writes and not client.is_readonly
+
+
+def _may_inline_transactions(client: Client) -> bool:
+    """Whether a pipelined MULTI ... EXEC can become a request directly, without being queued first."""
+    # The commands must be queued if the client watches keys, or already has a MULTI open. They must
+    # also be queued if the client has to be redirected to the primary, because the redirect is sent
+    # when a command is queued.
+    is_free = not client.watched.versions and client.queue is None
+    is_here = client.service.node.is_leader or client.is_served_by_any_node
+    return client.wire_protocol == "resp" and is_free and is_here

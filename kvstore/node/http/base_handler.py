@@ -1,0 +1,270 @@
+"""Authentication and responses for a request to ``--http-port``.
+
+Rule 1: the access rules of the client port apply here too. Remote clients must log in (with HTTP
+Basic authentication), the ACL limits each user, and ``--tls-auth-clients yes`` requires a
+certificate.
+
+Rule 2: a web page from another site must not be able to use the permissions of the person whose
+browser shows it. Three things ensure that:
+
+- Against DNS rebinding, a request without a verified password or a client certificate must have a
+  ``Host`` header that is an IP address, ``localhost``, or the node's ``--advertise-host``.
+- A command must have a content type that no HTML form can send, and the browser must not have
+  marked it as cross-site.
+- Each connection closes after its first response, because a form's body could be crafted to look
+  like a second request.
+
+Each request has its own thread. The routes are in ``kvstore/node/http/server.py``.
+"""
+
+from __future__ import annotations
+
+import base64
+import logging
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import cached_property
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler
+from ipaddress import ip_address
+from typing import Final, Protocol
+
+from kvstore.errors import AccessError
+from kvstore.node.access.access_control import is_loopback
+from kvstore.node.client_state.client import Client
+from kvstore.node.connections.connection import RECEIVE_BYTES
+from kvstore.node.connections.connection_limit import TOO_MANY_CLIENTS, ConnectionSlot
+from kvstore.node.server_commands import witness_commands
+from kvstore.node.service.service import Service
+from kvstore.settings.config import Settings
+from kvstore.store.commands import registry
+from raft.util.clock import RealDeadline
+
+log = logging.getLogger(__name__)
+
+# After a response, wait this long for the client to read it and close the connection.
+READ_S: Final = 1.0
+
+
+class HttpError(Exception):
+    """Aborts a request with an HTTP status and a human-readable message."""
+
+    def __init__(self, status: HTTPStatus, text: str) -> None:
+        super().__init__(text)
+        self.status = status
+
+
+class Server(Protocol):
+    """The interface that a request needs from ``HttpServer``."""
+
+    settings: Settings
+    service: Service | None
+    startup_status: Callable[[], str]
+
+    def add_client(self, client: Client, slot: ConnectionSlot) -> bool: ...
+
+
+class BaseHttpHandler(BaseHTTPRequestHandler):
+    """The base of the HTTP handler: authentication, authorization and responses."""
+
+    protocol_version = "HTTP/1.0"  # one request for each connection
+    server_version = "kv"
+    sys_version = ""
+    server: Server  # type: ignore[assignment]
+
+    def __init__(
+        self, slot: ConnectionSlot, sock: socket.socket, client_address: object, server: Server
+    ) -> None:
+        self.slot = slot
+        super().__init__(sock, client_address, server)  # type: ignore[arg-type]
+
+    # ---- Authentication ----
+
+    @cached_property
+    def service(self) -> Service:
+        if self.server.service is None:
+            raise self.not_ready_error(self.server.startup_status())
+        return self.server.service
+
+    def authenticate(self) -> Client:
+        """Return a ``Client`` logged in with the request's credentials. Raises HttpError."""
+        host, port = self.client_address[:2]
+        client = Client(self.service, self.connection, f"{host}:{port}")
+        client.wire_protocol = "lines"
+        if self.server.settings.tls_auth_clients and not client.socket.has_certificate:
+            text = "this page needs a client certificate (--tls-auth-clients yes)"
+            raise HttpError(HTTPStatus.FORBIDDEN, text)
+        # Once this client has logged in, its connection is no longer closed to make room for new
+        # ones.
+        self.slot.client = client
+        login = self._basic_credentials()
+        if login is None:
+            self.service.access.log_in_as_default(client)
+        else:
+            try:
+                self.service.log_in(client, *login)
+            except AccessError as error:
+                raise HttpError(HTTPStatus.UNAUTHORIZED, str(error)) from None
+        user = client.user
+        # Guard against DNS rebinding, in which a foreign web page reaches this port under its own
+        # host name. The Host header must therefore be an IP address, localhost or the node's
+        # --advertise-host, with two exceptions:
+        # - The client knows one of the user's passwords. Logging in as a ``nopass`` user does not
+        #   count.
+        # - The client has a certificate. It then uses TLS, and has verified our host name.
+        is_verified = client.socket.has_certificate or (
+            login is not None and user is not None and user.has_password(login[1])
+        )
+        if user is not None and not is_verified and not self._is_host_header_ip_or_local():
+            text = "without a password, ask for this page by an address or by localhost"
+            raise HttpError(HTTPStatus.FORBIDDEN, text)
+        return client
+
+    def _basic_credentials(self) -> tuple[bytes, bytes] | None:
+        kind, _, text = self.headers.get("Authorization", "").partition(" ")
+        if kind.lower() != "basic":
+            return None
+        try:
+            user, _, password = base64.b64decode(text, validate=True).partition(b":")
+        except ValueError:
+            raise HttpError(HTTPStatus.BAD_REQUEST, "the login is not Base64") from None
+        return user or b"default", password
+
+    def _is_host_header_ip_or_local(self) -> bool:
+        name = self.headers.get("Host", "").rpartition(":")[0] or self.headers.get("Host", "")
+        if name in ("localhost", self.server.settings.advertise_host):
+            return True
+        try:
+            ip_address(name.strip("[]"))
+        except ValueError:
+            return False
+        return True
+
+    def is_cross_site(self) -> bool:
+        """Whether the browser says that a page of another site has made this request.
+
+        ``Sec-Fetch-Site`` is preferred, because comparing ``Origin`` with ``Host`` fails if a proxy
+        has changed ``Host``. But only newer browsers send that header, and not to every address.
+        """
+        site = self.headers.get("Sec-Fetch-Site")
+        if site is not None:
+            return site not in ("same-origin", "none")
+        origin = self.headers.get("Origin")
+        return origin is not None and origin.partition("://")[2] != self.headers.get("Host")
+
+    def authorize(self, *args: bytes, is_probe: bool = False) -> Client:
+        """Authenticate the request, check that its user may run ``args``, and return the Client.
+
+        A refusal raises HttpError and is recorded in ACL LOG. Set ``is_probe`` when the server only
+        tests what it may show to this user: the refusal is then not recorded.
+        """
+        client = self.authenticate()
+        refusal = self.service.access.permission_error(client, registry.lookup(args), args)
+        if refusal is not None:
+            if not is_probe:
+                self.service.access.record_denial(client, refusal)
+            known = client.user is not None
+            status = HTTPStatus.FORBIDDEN if known else HTTPStatus.UNAUTHORIZED
+            raise HttpError(status, str(refusal))
+        if self.service.settings.witness and (
+            refusal := witness_commands.rejection(client, registry.lookup(args), args)
+        ):
+            raise HttpError(HTTPStatus.MISDIRECTED_REQUEST, str(refusal))
+        return client
+
+    def not_ready_error(self, reason: str) -> HttpError:
+        """Return a 503 error. It shows ``reason`` only to users who may run STATUS.
+
+        Others just see "not ready", because the reason may name the cluster's nodes.
+        """
+        return HttpError(
+            HTTPStatus.SERVICE_UNAVAILABLE, reason if self._may_see_status() else "not ready"
+        )
+
+    def _may_see_status(self) -> bool:
+        if self.server.service is None:  # the ACL is not loaded yet
+            settings = self.server.settings
+            is_open = not settings.has_password and not settings.tls_auth_clients
+            return (
+                is_open
+                and is_loopback(self.client_address[0])
+                and self._is_host_header_ip_or_local()
+            )
+        try:
+            self.authorize(b"STATUS", is_probe=True)
+        except HttpError:
+            return False
+        return True
+
+    @contextmanager
+    def registered_client(self, client: Client) -> Iterator[None]:
+        """Register the caller as a regular client for the duration of a long request.
+
+        It then appears in CLIENT LIST, counts toward --max-clients, and follows ACL changes. Raises
+        HttpError.
+        """
+        service = self.service
+        if not self.server.add_client(client, self.slot):
+            raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, TOO_MANY_CLIENTS)
+        try:
+            service.statistics.connections_count += 1
+            client.socket.configure(service.settings.dead_peer_timeout_s)
+            service.access.on_users_changed([client])  # the ACL may have changed since the login
+            yield
+        finally:
+            service.remove_client(client)
+
+    # ---- Responses ----
+
+    def send(
+        self, status: HTTPStatus, body: str | bytes, content_type: str = "text/plain; charset=utf-8"
+    ) -> None:
+        """Send a complete response."""
+        data = body.encode() if isinstance(body, str) else body
+        self.send_head(status, len(data), content_type)
+        if self.command != "HEAD":
+            self.wfile.write(data)
+
+    def send_head(self, status: HTTPStatus, size_bytes: int | None, content_type: str) -> None:
+        """Send the status line and the headers.
+
+        If ``size_bytes`` is None, no Content-Length is sent, and the body ends when the connection
+        closes.
+        """
+        self.send_response(status)
+        if status == HTTPStatus.UNAUTHORIZED:
+            self.send_header("WWW-Authenticate", 'Basic realm="kv", charset="UTF-8"')
+        self.send_header("Content-Type", content_type)
+        if size_bytes is not None:
+            self.send_header("Content-Length", str(size_bytes))
+        self.send_header("Cache-Control", "no-store")
+        self.send_header("X-Content-Type-Options", "nosniff")
+        self.send_header("X-Frame-Options", "DENY")
+        self.send_header("Referrer-Policy", "no-referrer")
+        self.send_header(
+            "Content-Security-Policy",
+            "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; "
+            "connect-src 'self'; img-src data:; frame-ancestors 'none'; form-action 'none'",
+        )
+        self.end_headers()
+
+    def linger(self, within_s: float) -> bool:
+        """Shut down the sending side, and wait up to ``within_s`` for the client to close.
+
+        Closing with unread input would reset the connection and lose the response. Returns
+        whether the client has closed. Raises ConnectionError on a reset.
+        """
+        with suppress(OSError):  # if the connection was reset, the ``recv`` below raises that
+            self.connection.shutdown(socket.SHUT_WR)
+        deadline = RealDeadline(within_s)
+        with suppress(TimeoutError):
+            while left_s := deadline.left_s:
+                self.connection.settimeout(left_s)
+                if not self.connection.recv(RECEIVE_BYTES):
+                    return True
+        return False
+
+    def log_message(self, format: str, *args: object) -> None:  # noqa: A002
+        """Log each request at debug level."""
+        log.debug("http client=%s %s", self.client_address[0], format % args)

@@ -1,0 +1,261 @@
+"""The protocol between the server and the script worker.
+
+The two sides alternate: one sends a message and waits for the reply. A message is a list of
+commands in the log's format (``kvstore/store/state/entry_payload.py``), whose decoder checks all lengths
+and runs no code. A *step* is one script, command or transaction. A *row* is a unit of data, such as
+a key with its value (the forms are listed below). The server starts a batch of scripts with this
+message:
+
+    TURN field*                             the header: see ``ScriptBatchHeader``
+      sha code                              each script that the worker lacks
+      row                                   each row that has changed or is a declared key
+      protocol steps permissions touches blocked
+        command*                            each request, followed by its commands
+
+The fields of a request are:
+
+    protocol       the client's RESP version
+    steps          the number of commands in each step
+    permissions    the ACL rules of the client's user
+    touches        whether the request updates the LRU/LFU data of keys
+    blocked        whether the client's node has clients in BLPOP or the like
+
+While the batch runs, the worker may send these queries:
+
+    ROWS database count key*
+        Fetches keys. The first ``count`` keys are needed, and the rest are prefetched up to a size
+        limit. The answer is MISSING key*, and the rows of the keys that exist.
+    EXISTS now database count key*
+        Asks which keys exist unexpired. The answer is ALIVE key*, which lists them. It is
+        followed by a ROWS answer for the keys that are not in that list.
+    DIRECTORY pointer
+        Fetches the index of a collection's blocks. The answer is rows.
+    BLOCKS key*
+        Fetches blocks. The answer is rows.
+    SIZE pointer key*
+        Asks for the size of a value without the listed blocks. The answer is SIZE bytes.
+    NAMES now database cost [question]
+        Fetches all key names. The answer is NAMES key*, and DUE key* for the keys that may have
+        expired. But if the database has more than ``cost`` keys, sending all names would take too
+        long. The server then answers ``question``, the one thing that the running command needs to
+        know. These are the questions and their answers:
+            COUNT key*            COUNT number, which leaves out the listed keys (for DBSIZE)
+            PAGE position count   PAGE position key* (for SCAN)
+            RANDOM seed           RANDOM [key] (for RANDOMKEY)
+    USES IDLETIME|FREQ database key number*
+        Asks for a key's LRU or LFU data. The answer is USES number [error].
+    PROGRESS NAMES|DELETIONS
+        NAMES reports that a command such as KEYS has finished. DELETIONS reports that a script has
+        deleted more keys. The answer is PROGRESS.
+    TIME
+        Asks for a unique timestamp. The answer is TIME microseconds.
+    CALL command
+        Has the server execute INFO or PUBSUB. The answer is CALL reply, in RESP.
+    ADMIT command
+        Has the server check a script's call. The answer is ADMIT and an error or a null, in RESP.
+
+The worker ends the batch with one of these messages:
+
+    DONE [time writes allow-oom ...]*
+        The batch has ended, perhaps before its last requests ran. The message has three parts:
+        1. DONE itself, with one argument per request that ran. The argument has three numbers for
+           each finished step: the step's microseconds, its number of writes, and whether it is
+           exempt from the memory ceiling.
+        2. For each of those requests, its RESP replies and then its writes.
+        3. The report of the scripts' calls (``kvstore/node/scripts/call_observer.py``).
+    TORN
+        The store has changed during the batch. No request has finished.
+    REFUSED step error
+        This step has exceeded a limit. No request has finished.
+
+Rows have these forms. If the bracketed fields are absent, the row does not exist:
+
+    database key [record [string]]          see kvstore/store/data/table/records.py
+    DIRECTORY pointer keys counts boundary* the index of a collection's blocks
+    BLOCK key [block]
+    LIBRARIES text                          see kvstore/store/state/function_libraries.py
+    DATABASES count database*               the number of databases, and the non-empty ones
+    POPPED key*                             the keys that have entered or left ``PoppedKeys.names``
+
+The server answers any row query, and a report of deletions, with TORN if the store has changed
+since the batch began. That ends the batch.
+"""
+
+from __future__ import annotations
+
+import select
+import socket
+import struct
+import sys
+from collections.abc import Sequence
+from itertools import chain
+from typing import Final, NamedTuple
+
+from kvstore.protocol.replies import Argv
+from kvstore.store.state.entry_payload import (
+    decode_argvs,
+    encode_argvs,
+    encode_argvs_in_pieces,
+    encoded_argvs_bytes,
+)
+from raft.transport.sockets import SocketReader, send_nonblocking
+from raft.util.clock import RealDeadline
+
+_LENGTH: Final = struct.Struct(">Q")
+_PIECE_BYTES: Final = 256 * 1024  # how much of a long message is sent or received at once
+
+
+class ScriptBatchHeader(NamedTuple):
+    """The first command of a script batch: the state that its scripts see, and their limits."""
+
+    revision: int
+    clock_offset_ms: int
+    level: int  # the cluster level: the feature version that all members support
+    # If the node is out of memory or disk space, the error for writes that add data. Otherwise "".
+    rejection: str
+    forgets_scripts: bool  # whether the worker drops all cached scripts
+    # What the worker must drop from its cached data: everything (b"ALL"), or just the keys and
+    # blocks that earlier scripts have changed (b"CHANGED").
+    forgets_rows: bytes
+    scripts_count: int  # the number of scripts that follow the header
+    rows_count: int  # the number of data items (keys, blocks, ...) sent after the scripts
+    # These two fields are for the TIME command. ``unix_us`` is the current time. The microseconds
+    # that TIME returns must end in ``time_digit``. Other sources of timestamps use other last
+    # digits, so the timestamps are unique in the cluster
+    # (``kvstore/store/data/engine/unique_timestamps.py``).
+    unix_us: int
+    time_digit: int
+    wants_argv: bool  # whether to report the arguments of the scripts' calls, for MONITOR
+    growth_bytes_max: int  # the most data that the batch may create; 0 means no limit
+    needs_admission: bool = False  # whether the worker must send ADMIT before each call
+    log_timestamp_ms: int = 0  # the timestamp of the last log entry
+    room_bytes: int = sys.maxsize  # the largest writes of a step for which the node has memory
+
+    def encode(self) -> Argv:
+        return [
+            b"TURN",
+            b"%d" % self.revision,
+            b"%d" % self.clock_offset_ms,
+            b"%d" % self.level,
+            self.rejection.encode(),
+            b"%d" % self.forgets_scripts,
+            self.forgets_rows,
+            b"%d" % self.scripts_count,
+            b"%d" % self.rows_count,
+            b"%d" % self.unix_us,
+            b"%d" % self.time_digit,
+            b"%d" % self.wants_argv,
+            b"%d" % self.growth_bytes_max,
+            b"%d" % self.needs_admission,
+            b"%d" % self.log_timestamp_ms,
+            b"%d" % self.room_bytes,
+        ]
+
+    @classmethod
+    def decode(cls, argv: Argv) -> ScriptBatchHeader:
+        """The inverse of ``encode``."""
+        return cls(
+            revision=int(argv[1]),
+            clock_offset_ms=int(argv[2]),
+            level=int(argv[3]),
+            rejection=argv[4].decode(),
+            forgets_scripts=argv[5] != b"0",
+            forgets_rows=argv[6],
+            scripts_count=int(argv[7]),
+            rows_count=int(argv[8]),
+            unix_us=int(argv[9]),
+            time_digit=int(argv[10]),
+            wants_argv=argv[11] != b"0",
+            growth_bytes_max=int(argv[12]),
+            needs_admission=argv[13] != b"0",
+            log_timestamp_ms=int(argv[14]),
+            room_bytes=int(argv[15]),
+        )
+
+
+class PipeError(Exception):
+    """The other side closed the connection or sent a malformed message."""
+
+
+class WorkerPipe:
+    """One end of the message connection between the server and the script worker."""
+
+    def __init__(self, sock: socket.socket, message_bytes_max: int) -> None:
+        self._sock = sock
+        self._message_bytes_max = message_bytes_max  # the largest message that this end accepts
+        self._received = bytearray()
+        self._reader = SocketReader(_PIECE_BYTES)
+        # Wait with poll instead of a blocking ``recv``, which Linux would wake needlessly whenever
+        # the other end reads a message.
+        self._readable = select.poll()
+        self._readable.register(sock, select.POLLIN)
+
+    def send(self, now_ms: int, message: Sequence[Argv], timeout_s: float | None = None) -> None:
+        """Send a message. Raises PipeError, also if it is not read within ``timeout_s``.
+
+        A long message is encoded while it is sent. It may refer to all values of the store, and a
+        copy of them would take the node over its memory limit.
+        """
+        size_bytes = encoded_argvs_bytes(message)
+        length = _LENGTH.pack(size_bytes)
+        try:
+            if size_bytes <= _PIECE_BYTES:
+                self._send_all(length + encode_argvs(now_ms, message), timeout_s)
+                return
+            deadline = None if timeout_s is None else RealDeadline(timeout_s)
+            for piece in chain((length,), encode_argvs_in_pieces(now_ms, message, _PIECE_BYTES)):
+                self._send_all(piece, deadline.left_s if deadline else None)
+        except OSError as error:
+            raise PipeError(str(error)) from None
+
+    def _send_all(self, data: bytes, timeout_s: float | None) -> None:
+        # Try a non-blocking send first. Most messages fit in the socket's buffer, and this way the
+        # thread does not release the GIL.
+        try:
+            sent = send_nonblocking(self._sock, data)
+        except BlockingIOError:
+            sent = 0
+        if sent < len(data):
+            self._sock.settimeout(timeout_s)
+            self._sock.sendall(memoryview(data)[sent:])
+
+    def receive(self, timeout_s: float | None = None) -> tuple[int, Sequence[Argv]]:
+        """Return the timestamp and the commands of the next message.
+
+        Raises PipeError or TimeoutError. After a timeout, the next call continues with the bytes
+        received so far.
+        """
+        received = self._received
+        deadline = None if timeout_s is None else RealDeadline(timeout_s)
+        while True:
+            if len(received) >= _LENGTH.size:
+                (length,) = _LENGTH.unpack_from(received)
+                end = _LENGTH.size + length
+                if length > self._message_bytes_max:
+                    raise PipeError(f"a message of {length} bytes")
+                if len(received) >= end:
+                    break
+            if not self._readable.poll(None if timeout_s is None else 1000 * timeout_s):
+                raise TimeoutError
+            try:
+                data = self._reader.receive(self._sock)
+            except BlockingIOError:
+                continue
+            except OSError as error:
+                raise PipeError(str(error)) from None
+            if not data:
+                raise PipeError("the other side closed the connection")
+            received += data
+            # Check the deadline here too, because the poll never times out while a message keeps
+            # arriving in small pieces.
+            if deadline and not deadline.left_s:
+                raise TimeoutError
+        message = bytes(memoryview(received)[_LENGTH.size : end])
+        received.clear()
+        try:
+            return decode_argvs(message)
+        except ValueError as error:
+            raise PipeError(str(error)) from None
+
+    def close(self) -> None:
+        self._sock.close()

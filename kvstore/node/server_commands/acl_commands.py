@@ -1,0 +1,468 @@
+"""AUTH and ACL.
+
+The handlers follow the conventions of ``kvstore/node/server_commands/server_commands.py``. Users are
+defined in ``kvstore/node/access/users.py``.
+
+ACL SETUSER is not logged as it was sent. The node applies the rules first, and writes the resulting
+user definition to the Raft log. So the log has no password in clear text, and nodes of different
+versions can't interpret the rules differently.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import secrets
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from itertools import chain
+from operator import itemgetter
+from pathlib import Path
+from typing import Final
+
+from kvstore.errors import BadRequestError, NoPrimaryError, NotYetKnownError
+from kvstore.node.access.acl_file import (
+    AclFileError,
+    ImportedFile,
+    has_administrator,
+    read_acl_file,
+)
+from kvstore.node.access.command_rules import CATEGORIES, categories_of
+from kvstore.node.access.copied_passwords import suspects, without_hashes
+from kvstore.node.access.file_users import first_text
+from kvstore.node.access.imported_users import add_source, read_sources
+from kvstore.node.access.users import User, hash_password, new_user, replicated_user, with_rules
+from kvstore.node.client_state.client import Client
+from kvstore.node.peers.cluster_query import ClusterQuery
+from kvstore.node.server_commands.registration import handles
+from kvstore.node.server_commands.subcommands import check_max_args
+from kvstore.node.service.service import Service
+from kvstore.protocol.arguments import (
+    decode_arg,
+    encode_arg,
+    parse_int,
+    printable,
+    syntax_error,
+    wrong_arity,
+)
+from kvstore.protocol.command_spec import CommandSpec
+from kvstore.protocol.replies import OK, Argv, Reply, SetReply
+from kvstore.settings.passwords import DEFAULT_USER
+from kvstore.store.commands import registry
+from kvstore.store.state.entry_payload import decode_argvs, encode_argvs
+from kvstore.store.state.system_keys import FILE_USER, IMPORTED_USER, OLD_DEFAULT_USER, USER
+from kvstore.version import USER_SOURCES_LEVEL
+
+log = logging.getLogger(__name__)
+
+PASSWORD_BITS: Final = 256
+PASSWORD_BITS_MAX: Final = 4096
+
+
+@handles("AUTH")
+def auth(client: Client, argv: Argv) -> Reply:
+    if len(argv) > 3:
+        raise syntax_error()
+    access = client.service.access
+    if len(argv) == 2:
+        default = access.find_user(DEFAULT_USER)
+        if default is not None and not default.needs_password:
+            raise BadRequestError(
+                "AUTH <password> called without any password configured for the default user. Are "
+                "you sure your configuration is correct?"
+            )
+    name = argv[1] if len(argv) == 3 else DEFAULT_USER.encode()
+    client.service.log_in(client, name, argv[-1])
+    return OK
+
+
+# ---- ACL -----------------------------------------------------------------------------------------
+
+
+def _all_users(client: Client) -> list[User]:
+    service = client.service
+    service.proposer.try_catch_up()
+    with service.machine.lock:
+        names = {DEFAULT_USER, *map(decode_arg, service.store.user_names())}
+    return [user for name in sorted(names) if (user := service.access.find_user(name)) is not None]
+
+
+def _update_user(
+    service: Service, name: bytes, change: Callable[[User | None], User | None]
+) -> bool:
+    """Replace a user with ``change(user)``, or delete it if that returns None.
+
+    ``change`` gets the user as it is stored in the replicated state. That does not include
+    passwords from this node's --password-file or ``requirepass``. Return False if nothing has
+    changed.
+    """
+
+    def change_text(old: bytes) -> bytes | None:
+        new = change(replicated_user(decode_arg(name), old))
+        if new is None:
+            return b"" if old else None
+        level = service.store.cluster_level.level
+        if level < new.level:
+            raise NotYetKnownError.at(level, new.level)
+        text = encode_arg(new.stored_text)
+        return None if text == old else text
+
+    update = service.proposer.update_system_key
+    # Before a user's first change, save the rules that it got from the ACL file. A later comparison
+    # with this copy shows whether the file was edited.
+    if line := first_text(service.store, name):
+        update(FILE_USER + name, lambda old: None if old else line)
+    return update(USER + name, change_text)
+
+
+def _apply_rules(service: Service, name: bytes, rules: Sequence[bytes]) -> bool:
+    """Apply the rules of ACL SETUSER, and return whether the user has changed.
+
+    Raises KVError or a RaftError.
+    """
+    if name != DEFAULT_USER.encode():
+        return _update_user(
+            service, name, lambda old: with_rules(old or new_user(decode_arg(name)), rules)
+        )
+    own = service.access.node_hashes
+    is_changed = _update_user(service, name, partial(_changed_default_user, rules, own))
+    # Data from below level 11 may have a node's configured passwords in the replicated default user,
+    # where they outlive the configuration. OLD_DEFAULT_USER lists the passwords that may be such
+    # copies. A password that this command sets is intended, so take it off that list.
+    if given := suspects(service.store) & _hashes_of(rules, b">"):
+        forget = partial(without_hashes, hashes=given)
+        service.proposer.update_system_key(OLD_DEFAULT_USER, forget)
+    return is_changed
+
+
+def _changed_default_user(rules: Sequence[bytes], own: Collection[str], old: User | None) -> User:
+    """Return the ``default`` user as it is after applying the ACL SETUSER ``rules``.
+
+    ``own`` holds the hashes of this node's passwords from --password-file or ``requirepass``. The
+    rules can't remove those passwords. They are also not copied into the returned user, which is
+    replicated to all nodes.
+    """
+    assert old is not None
+    removed = _hashes_of(rules, b"<") | _hashes_of(rules, b"!")
+    if removed & {*own} - {*old.passwords}:
+        raise BadRequestError(
+            "The password you are trying to remove comes from --password-file, requirepass or a "
+            "variable: remove it there"
+        )
+    new = with_rules(old, rules)
+    # ACL LIST includes the hashes of this node's configured passwords, and tools feed that output
+    # back into ACL SETUSER. Drop such hashes, so that a local password is not replicated by
+    # accident.
+    echoed = {*own} - {*old.passwords} - _hashes_of(rules, b">")
+    return replace(new, passwords=tuple(each for each in new.passwords if each not in echoed))
+
+
+def _hashes_of(rules: Sequence[bytes], sign: bytes) -> set[str]:
+    """Return the password hashes in the ACL rules that begin with ``sign`` (>, < or !)."""
+    rests = (rule[1:] for rule in rules if rule[:1] == sign)
+    return {*map(decode_arg if sign == b"!" else hash_password, rests)}
+
+
+def _log_change(client: Client, what: str, name: bytes) -> None:
+    by = client.user.name if client.user else ""
+    log.info("user %s user=%s by=%s from=%s", what, printable(name), by, client.socket.origin)
+
+
+@handles("ACL SETUSER")
+def _set_user(client: Client, argv: Argv) -> Reply:
+    if _apply_rules(client.service, argv[2], argv[3:]):
+        _log_change(client, "set", argv[2])
+    return OK
+
+
+def repair_user(service: Service, argv: Argv, host: str) -> None:
+    """Execute ACL SETUSER without a login, for example to repair a lost password.
+
+    The request comes from a tool on ``host`` that has proved that it knows the cluster secret.
+    Raises KVError or a RaftError.
+    """
+    if service.settings.witness:
+        raise NoPrimaryError("a witness has no users: ask another node")
+    # Write the audit message first, because the change may be committed even if the calls below
+    # raise.
+    log.warning("user repair by the cluster secret user=%s from=%s", printable(argv[2]), host)
+    _apply_rules(service, argv[2], argv[3:])
+    service.admin_changes.announce()
+
+
+@handles("ACL DELUSER")
+def _delete_users(client: Client, argv: Argv) -> Reply:
+    if DEFAULT_USER.encode() in argv[2:]:
+        raise BadRequestError("The 'default' user cannot be removed")
+    if client.user is not None and encode_arg(client.user.name) in argv[2:]:
+        client.close_after_reply()
+    count = 0
+    for name in argv[2:]:
+        if _delete_user(client.service, name):
+            _log_change(client, "deleted", name)
+            count += 1
+    return count
+
+
+def _delete_user(service: Service, name: bytes) -> bool:
+    """Delete a user, and return whether it existed. A later user of that name has no sources."""
+    existed = _update_user(service, name, lambda _: None)
+    _clear_key(service, IMPORTED_USER + name)
+    return existed
+
+
+def _clear_key(service: Service, key: bytes) -> None:
+    if service.store.system_value(key):
+        service.proposer.update_system_key(key, lambda old: b"" if old else None)
+
+
+@handles("ACL LOAD")
+def _load_users(client: Client, argv: Argv) -> Reply:
+    if len(argv) == 2:
+        return _reject_acl_file(client, argv)
+    if error := client.service.access.refusal(client, [b"ACL", b"DELUSER", b"name"]):
+        raise error
+    return _revoke_unlisted_users(client, argv)
+
+
+def _revoke_unlisted_users(client: Client, argv: Argv) -> Reply:
+    """Execute the ACL LOAD of an import: delete the users that its file no longer lists.
+
+    The user ``default`` only loses the file's passwords. The reply has two lists: the revoked
+    users, and the unlisted users who stay because they came from another file of the same name.
+    Raises KVError or a RaftError, and is then safe to repeat.
+    """
+    if len(argv) < 5:
+        raise wrong_arity("acl|load")
+    service, file = client.service, ImportedFile.decode(argv[2:])
+    service.proposer.catch_up_for_change(None)
+    users = {user.name: user for user in _all_users(client)}
+    paths, node_file = _list_paths_of(file, service.settings.acl_file), service.settings.acl_file
+    revoked: dict[str, set[str]] = {}  # each user with the hashes that the file gave it
+    kept = []
+    for name in sorted(users.keys() - {*file.names}):
+        sources = read_sources(service.store, name, node_file)
+        if matching := paths & sources.keys():
+            revoked[name] = {each for path in matching for each in sources[path]}
+        elif name != DEFAULT_USER and Path(file.path).name in {Path(p).name for p in sources}:
+            kept.append(name)
+    _check_administrator_stays(users, revoked, service.access.node_hashes)
+    if service.store.cluster_level.level >= USER_SOURCES_LEVEL:
+        for name in file.names:
+            key, add = IMPORTED_USER + encode_arg(name), partial(add_source, file, name)
+            service.proposer.update_system_key(key, add)
+    # The caller's own user goes last, so that it can repeat an interrupted import.
+    own_name = client.user.name if client.user else ""
+    is_node_file = node_file is not None and os.path.abspath(node_file) in paths
+    for name in sorted(revoked, key=lambda name: name == own_name):
+        if name == own_name != DEFAULT_USER:
+            client.close_after_reply()
+        _revoke_user(client, encode_arg(name), revoked[name], is_node_file=is_node_file)
+    return [[printable(encode_arg(name)).encode() for name in each] for each in (revoked, kept)]
+
+
+def _list_paths_of(file: ImportedFile, node_file: Path | None) -> set[str]:
+    """Return the path of an imported file, and that of the node's ACL file if the two are equal."""
+    if node_file is not None:
+        with suppress(AclFileError):
+            own = ImportedFile.summarize(
+                node_file, (each.user for each in read_acl_file(node_file))
+            )
+            if own.digest == file.digest:
+                return {file.path, own.path}
+    return {file.path}
+
+
+def _check_administrator_stays(
+    users: Mapping[str, User], revoked: Mapping[str, set[str]], node_hashes: Collection[str]
+) -> None:
+    staying = [user for name, user in users.items() if name not in revoked]
+    if DEFAULT_USER in revoked:
+        staying.append(_drop_passwords(revoked[DEFAULT_USER] - {*node_hashes}, users[DEFAULT_USER]))
+    if revoked and not has_administrator(staying):
+        names = printable(encode_arg(", ".join(revoked)))
+        raise BadRequestError(
+            f"no user was deleted, because no administrator could log in without {names}. Add a "
+            "line for a user with a password and +@all"
+        )
+
+
+def _drop_passwords(hashes: Collection[str], user: User | None) -> User:
+    assert user is not None
+    return replace(user, passwords=tuple(each for each in user.passwords if each not in hashes))
+
+
+def _revoke_user(
+    client: Client, name: bytes, hashes: Collection[str], *, is_node_file: bool
+) -> None:
+    service = client.service
+    if name == DEFAULT_USER.encode():
+        # Redis resets this user to ``nopass``. That would open the cluster.
+        _update_user(service, name, partial(_drop_passwords, hashes))
+        _clear_key(service, IMPORTED_USER + name)
+        _log_change(client, "set", name)
+    else:
+        _delete_user(service, name)
+        _log_change(client, "deleted", name)
+    if is_node_file:
+        _clear_key(service, FILE_USER + name)
+
+
+def _find_user(client: Client, name: bytes) -> User | None:
+    """Look up a user, after briefly waiting for changes made through other nodes to apply here."""
+    client.service.proposer.try_catch_up()
+    return client.service.access.find_user(decode_arg(name))
+
+
+@handles("ACL GETUSER")
+def _get_user(client: Client, argv: Argv) -> Reply:
+    user = _find_user(client, argv[2])
+    if user is None:
+        return None
+    return {
+        b"flags": SetReply(flag.encode() for flag in user.flags),
+        b"passwords": [password.encode() for password in user.passwords],
+        **_permission_fields(user),
+        b"selectors": [_permission_fields(selector) for selector in user.selectors],
+    }
+
+
+def _permission_fields(user: User) -> dict[bytes, Reply]:
+    return {
+        b"commands": encode_arg(" ".join(user.command_rules)),
+        b"keys": encode_arg(user.keys_text),
+        b"channels": encode_arg(user.channels_text),
+    }
+
+
+@handles("ACL CAT")
+def _acl_cat(client: Client, argv: Argv) -> Reply:
+    if len(argv) == 2:
+        return [name.encode() for name in CATEGORIES]
+    check_max_args(argv, 3)
+    wanted = printable(argv[2]).lower()
+    if wanted not in CATEGORIES:
+        raise BadRequestError(f"Unknown category '{printable(argv[2])}'")
+    return [
+        name.lower().encode()
+        for spec in registry.TABLE
+        for name in _acl_cat_command_names(wanted, spec)
+    ]
+
+
+def _acl_cat_command_names(category: str, spec: CommandSpec) -> list[str]:
+    """Return the names that ACL CAT lists for a command and its subcommands."""
+    names = [
+        f"{spec.name}|{sub}" for sub in spec.subcommands if category in categories_of(spec, sub)
+    ]
+    # As in Redis, ACL CAT lists a bare container command such as CONFIG only under @slow. COMMAND
+    # is listed normally, because it also works without a subcommand.
+    is_listed = not spec.subcommands or category == "slow" or spec.name == "COMMAND"
+    return [spec.name, *names] if is_listed and category in categories_of(spec) else names
+
+
+@handles("ACL DRYRUN")
+def _dry_run(client: Client, argv: Argv) -> Reply:
+    user = _find_user(client, argv[2])
+    if user is None:
+        raise BadRequestError(f"User '{printable(argv[2])}' not found")
+    if argv[3].upper() not in registry.SPECS_BY_NAME:
+        raise BadRequestError(f"Command '{printable(argv[3])}' not found")
+    denial = user.denial(registry.lookup(argv[3:]), argv[3:])
+    if denial is None or denial.option:
+        return OK
+    if denial.reason == "command":
+        return f"This user has no permissions to run the '{denial.object}' command".encode()
+    return f"This user has no permissions to access the '{denial.object}' {denial.reason}".encode()
+
+
+def _local_denials(service: Service, args: Argv) -> Sequence[bytes]:
+    """Return the newest entries of this node's ACL LOG, encoded. ``args[0]`` says how many."""
+    now_s = service.clock.now_s()
+    newest = list(service.access.denials)[::-1][: int(args[0])]
+    return [
+        encode_argvs(
+            round(1000 * (now_s - record.began_s)),
+            [
+                [
+                    b"%d" % record.count,
+                    *(record.reason.encode(), record.context.encode(), record.object.encode()),
+                    record.user.encode("utf-8", "replace"),
+                    record.client.encode("utf-8", "replace"),
+                ]
+            ],
+        )
+        for record in newest
+    ]
+
+
+def _reset_local_denials(service: Service, args: Argv) -> Sequence[bytes]:
+    service.access.denials.clear()
+    return []
+
+
+_DENIALS_QUERY: Final = ClusterQuery("DENIALS", _local_denials, reads=True)
+_RESET_DENIALS_QUERY: Final = ClusterQuery("FORGET DENIALS", _reset_local_denials)
+
+
+@handles("ACL LOG")
+def _acl_log(client: Client, argv: Argv) -> Reply:
+    ask, count = client.service.cluster_queries.query_all, 10
+    check_max_args(argv, 3)
+    if len(argv) == 3:
+        if argv[2].upper() == b"RESET":
+            ask(_RESET_DENIALS_QUERY)
+            return OK
+        count = max(0, parse_int(argv[2]))
+    found = chain.from_iterable(ask(_DENIALS_QUERY, b"%d" % count).found)
+    newest = sorted(map(decode_argvs, found), key=itemgetter(0))[:count]
+    return [
+        {
+            b"count": int(times),
+            b"reason": reason,
+            b"context": context,
+            b"object": what,
+            b"username": user,
+            b"age-seconds": b"%.3f" % (age_ms / 1000),
+            b"client-info": info,
+        }
+        for age_ms, [(times, reason, context, what, user, info)] in newest
+    ]
+
+
+@handles("ACL SAVE")
+def _reject_acl_file(client: Client, argv: Argv) -> Reply:
+    raise BadRequestError(
+        "This Redis instance is not configured to use an ACL file. You may want to specify users via the "
+        "ACL SETUSER command and then issue a CONFIG REWRITE (assuming you have a Redis configuration file "
+        "set) in order to store users in the Redis configuration."
+    )
+
+
+@handles("ACL GENPASS")
+def _generate_password(client: Client, argv: Argv) -> Reply:
+    bits = parse_int(argv[2]) if len(argv) > 2 else PASSWORD_BITS
+    if not 0 < bits <= PASSWORD_BITS_MAX:
+        raise BadRequestError(
+            "ACL GENPASS argument must be the number of bits for the output password, a positive "
+            f"number up to {PASSWORD_BITS_MAX}"
+        )
+    digits = (bits + 3) // 4
+    return secrets.token_hex((digits + 1) // 2)[:digits].encode()
+
+
+@handles("ACL LIST")
+def _acl_list(client: Client, argv: Argv) -> Reply:
+    return [encode_arg(f"user {each.name} {each.text}") for each in _all_users(client)]
+
+
+@handles("ACL USERS")
+def _acl_users(client: Client, argv: Argv) -> Reply:
+    return [encode_arg(each.name) for each in _all_users(client)]
+
+
+@handles("ACL WHOAMI")
+def _acl_whoami(client: Client, argv: Argv) -> Reply:
+    return encode_arg(client.user.name if client.user else "")

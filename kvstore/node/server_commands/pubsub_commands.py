@@ -1,0 +1,188 @@
+"""Pub/sub commands: the SUBSCRIBE and UNSUBSCRIBE variants, PUBLISH and PUBSUB.
+
+The handlers follow the conventions of ``kvstore/node/server_commands/server_commands.py``. Subscribing commands
+reply with one push per channel, and return None. ``kvstore/node/feeds/pubsub.py`` tracks the
+subscriptions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import chain
+from typing import Final, Protocol, cast
+
+from kvstore.errors import BadRequestError
+from kvstore.node.client_state.client import Client
+from kvstore.node.feeds.handover import TICKET_PREFIX, Ticket
+from kvstore.node.feeds.pubsub import SubscriptionKind
+from kvstore.node.peers.cluster_query import ClusterQuery
+from kvstore.node.server_commands.registration import handles
+from kvstore.node.server_commands.subcommands import check_max_args, run_subcommand
+from kvstore.node.service.service import Service
+from kvstore.protocol.arguments import printable
+from kvstore.protocol.command_spec import CommandSpec
+from kvstore.protocol.replies import Argv, Reply
+from kvstore.store.commands.registry import command_name
+
+_SUBSCRIPTION_KINDS: Final = {
+    "SUBSCRIBE": SubscriptionKind.CHANNEL,
+    "UNSUBSCRIBE": SubscriptionKind.CHANNEL,
+    "PSUBSCRIBE": SubscriptionKind.PATTERN,
+    "PUNSUBSCRIBE": SubscriptionKind.PATTERN,
+    "SSUBSCRIBE": SubscriptionKind.SHARD,
+    "SUNSUBSCRIBE": SubscriptionKind.SHARD,
+}
+
+
+class Caller(Protocol):
+    """The caller of PUBSUB, a client or a script. The handlers need only its ``service``."""
+
+    @property
+    def service(self) -> Service: ...
+
+
+@handles("SUBSCRIBE")
+@handles("PSUBSCRIBE")
+@handles("SSUBSCRIBE")
+def _subscribe(client: Client, argv: Argv) -> Reply:
+    client.service.feeds.pubsub.subscribe(
+        client, _SUBSCRIPTION_KINDS[command_name(argv[0])], argv[1:]
+    )
+    client.service.commit_waiters.renew()
+    return None
+
+
+@handles("UNSUBSCRIBE")
+@handles("PUNSUBSCRIBE")
+@handles("SUNSUBSCRIBE")
+def _unsubscribe(client: Client, argv: Argv) -> Reply:
+    client.service.feeds.pubsub.unsubscribe(
+        client, _SUBSCRIPTION_KINDS[command_name(argv[0])], argv[1:]
+    )
+    return None
+
+
+def has_ticket(argv: Argv) -> bool:
+    """Whether this is ``ONCE FROM ticket``, sent by a subscriber whose node is shutting down.
+
+    The ticket lets the subscriber resume on this node. ``argv`` must be a validated ONCE command.
+    """
+    return argv[1].upper() == b"FROM" and argv[2].startswith(TICKET_PREFIX)
+
+
+def redeem_ticket(client: Client, argv: Argv) -> Reply:
+    """ONCE FROM ticket: resume the subscriptions that this client had on another node.
+
+    A node that shuts down gives each subscriber a ticket, which lists its subscriptions and the
+    last messages that it got. Returns None, because the OK is written directly to the client's
+    stream, ahead of the missed messages.
+    """
+    service, ticket = client.service, Ticket.parse(argv[2])
+    if client.session_mode is None or client.is_subscribed:
+        raise BadRequestError("send a ticket after ONCE HELLO, and before any subscription")
+    service.feeds.handover.catch_up(ticket)
+    for kind, name in ticket.subscriptions:
+        if error := service.access.refusal(client, [kind.value.upper() + b"SUBSCRIBE", name]):
+            raise error
+    service.feeds.handover.redeem(client, ticket)
+    service.commit_waiters.renew()
+    return None
+
+
+@handles("PUBLISH")
+@handles("SPUBLISH")
+def _publish(client: Client, argv: Argv) -> Reply:
+    return client.service.feeds.publish(argv, defer=client.is_on_loop)
+
+
+def _local_channels(service: Service, args: Argv) -> Sequence[bytes]:
+    kind, *pattern = args
+    return service.feeds.pubsub.names(SubscriptionKind(kind), *pattern)
+
+
+def _local_subscriber_counts(service: Service, args: Argv) -> Sequence[bytes]:
+    kind, *names = args
+    return [
+        b"%d" % service.feeds.pubsub.listener_count(SubscriptionKind(kind), name) for name in names
+    ]
+
+
+_CHANNELS_QUERY: Final = ClusterQuery("SUBSCRIBED", _local_channels, reads=True)
+_COUNTS_QUERY: Final = ClusterQuery("SUBSCRIBERS", _local_subscriber_counts, reads=True)
+
+
+def _list_channels(kind: SubscriptionKind, client: Caller, argv: Argv) -> Reply:
+    check_max_args(argv, 3)
+    found = client.service.cluster_queries.query_all(_CHANNELS_QUERY, kind.value, *argv[2:]).found
+    return [*dict.fromkeys(chain.from_iterable(found))]
+
+
+def _count_subscribers(kind: SubscriptionKind, client: Caller, argv: Argv) -> Reply:
+    if len(argv) == 2:
+        return []
+    found = client.service.cluster_queries.query_all(_COUNTS_QUERY, kind.value, *argv[2:]).found
+    counts: list[Reply] = []
+    for name, column in zip(argv[2:], zip(*found, strict=True), strict=True):
+        counts += (name, sum(map(int, column)))
+    return counts
+
+
+@handles("PUBSUB NUMPAT")
+def _count_patterns(client: Caller, argv: Argv) -> Reply:
+    found = client.service.cluster_queries.query_all(
+        _CHANNELS_QUERY, SubscriptionKind.PATTERN.value
+    ).found
+    return len({*chain.from_iterable(found)})
+
+
+@handles("PUBSUB CHANNELS")
+def _pubsub_channels(client: Caller, argv: Argv) -> Reply:
+    return _list_channels(SubscriptionKind.CHANNEL, client, argv)
+
+
+@handles("PUBSUB NUMSUB")
+def _pubsub_numsub(client: Caller, argv: Argv) -> Reply:
+    return _count_subscribers(SubscriptionKind.CHANNEL, client, argv)
+
+
+@handles("PUBSUB SHARDCHANNELS")
+def _pubsub_shardchannels(client: Caller, argv: Argv) -> Reply:
+    return _list_channels(SubscriptionKind.SHARD, client, argv)
+
+
+@handles("PUBSUB SHARDNUMSUB")
+def _pubsub_shardnumsub(client: Caller, argv: Argv) -> Reply:
+    return _count_subscribers(SubscriptionKind.SHARD, client, argv)
+
+
+def pubsub(caller: Caller, argv: Argv) -> Reply:
+    """Run PUBSUB for a script. The cast is safe, because the handlers need only a ``Caller``."""
+    return run_subcommand("PUBSUB", cast("Client", caller), argv)
+
+
+def subscribed_mode_error(client: Client, spec: CommandSpec, argv: Argv) -> BadRequestError | None:
+    """Return the error for a command that a subscribed or monitoring client may not send, or None.
+
+    In RESP2, a subscriber could mistake the command's reply for a message.
+    """
+    is_monitor = client in client.service.feeds.monitors
+    if is_monitor and spec.flags & {"read", "write", "script", "primary"}:
+        return BadRequestError("Replica can't interact with the keyspace")
+    if client.protocol == 3 or not client.is_subscribed:
+        return None
+    # kv-proxy may send its own ONCE FENCE command on a subscriber's connection. Allow it, so that
+    # the error below goes only to the client's commands.
+    if spec.name in _ALLOWED_WHILE_SUBSCRIBED or [*argv[:2]] == [b"ONCE", b"FENCE"]:
+        return None
+    name = spec.name.lower()
+    if spec.name in _CONTAINERS and len(argv) > 1:
+        name += f"|{printable(argv[1]).lower()}"
+    return BadRequestError(
+        f"Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are "
+        "allowed in this context"
+    )
+
+
+_ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(("PING", "QUIT", "RESET", *_SUBSCRIPTION_KINDS))
+# For these commands, Redis' error message includes the subcommand, as in 'client|list'.
+_CONTAINERS: Final = frozenset(("CLIENT", "CLUSTER", "COMMAND", "CONFIG", "PUBSUB"))

@@ -1,0 +1,144 @@
+"""The route that each kind of client and command takes, and when admission may be skipped."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from kvstore.errors import NoSpaceError
+from kvstore.node.access.users import default_user, parse_stored_user
+from kvstore.node.client_state.client import Client
+from kvstore.node.connections.connection import ClientConnection
+from kvstore.node.connections.listener import TCPServer
+from kvstore.node.execution.admission import CONDITIONS, Condition, Shortcut
+from kvstore.node.execution.pipeline import REQUEST_COMMANDS_MAX
+from kvstore.node.execution.routing import ADMITTED, FAST_PATH, LOCAL, SIMPLE, THREAD, choose_route
+from kvstore.protocol.resp import encode_request
+from kvstore.store.state.transactions import CommandQueue
+from raft.core.limits import STEP_ITEM_BYTES_MAX
+
+COMMANDS = ("SET k v", "GET k", "INCR n", "BLPOP q 0", "EVAL return 0", "KEYS *", "PING", "NOSUCH")
+ROUTES = {
+    "ordinary":          (FAST_PATH, FAST_PATH, SIMPLE,   ADMITTED, ADMITTED, THREAD, LOCAL,  LOCAL),
+    "in database 1":     (FAST_PATH, FAST_PATH, SIMPLE,   ADMITTED, ADMITTED, THREAD, LOCAL,  LOCAL),
+    "plain text":        (SIMPLE,    SIMPLE,    SIMPLE,   THREAD,   LOCAL,    THREAD, LOCAL,  LOCAL),
+    "restricted by ACL": (ADMITTED,  ADMITTED,  LOCAL,    LOCAL,    ADMITTED, THREAD, LOCAL,  LOCAL),
+    "not logged in":     (LOCAL,     LOCAL,     LOCAL,    LOCAL,    LOCAL,    LOCAL,  LOCAL,  LOCAL),
+    "after MULTI":       (LOCAL,     LOCAL,     LOCAL,    LOCAL,    LOCAL,    LOCAL,  LOCAL,  LOCAL),
+    "stale reads":       (FAST_PATH, THREAD,    SIMPLE,   ADMITTED, ADMITTED, THREAD, LOCAL,  LOCAL),
+    "tracking":          (FAST_PATH, FAST_PATH, SIMPLE,   THREAD,   ADMITTED, THREAD, THREAD, THREAD),
+    "tracking NOLOOP":   (THREAD,    THREAD,    THREAD,   THREAD,   THREAD,   THREAD, THREAD, THREAD),
+    "closing":           (THREAD,    THREAD,    THREAD,   THREAD,   THREAD,   THREAD, THREAD, THREAD),
+    "writes paused":     (THREAD,    THREAD,    THREAD,   THREAD,   THREAD,   THREAD, LOCAL,  LOCAL),
+    "disk full":         (LOCAL,     FAST_PATH, LOCAL,    ADMITTED, ADMITTED, THREAD, LOCAL,  LOCAL),
+}  # fmt: skip
+
+
+@pytest.fixture
+def connection(server: TCPServer) -> Iterator[ClientConnection]:
+    """A connection that the server does not read from, of a client without ACL restrictions."""
+    with socket.socket() as sock:
+        made = ClientConnection(sock, "a test", server.service, server.reader, Mock(), Mock())
+        made.client.wire_protocol, made.client.user = "resp", default_user()
+        made._parser.feed(encode_request([b"PING"]))  # The first request tells it the protocol.
+        made._parser.take()
+        yield made
+
+
+def become(client: Client, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    service = client.service
+    match kind:
+        case "in database 1":
+            client.database = 1
+        case "plain text":
+            client.wire_protocol = "lines"
+        case "restricted by ACL":
+            client.user = parse_stored_user("app", "on ~k +@all")
+        case "not logged in":
+            client.user = None
+        case "after MULTI":
+            client.queue = CommandQueue(0, service.store.databases.check)
+        case "stale reads":
+            monkeypatch.setattr(Client, "allows_stale_reads", True)
+            client.is_readonly = True
+        case "tracking" | "tracking NOLOOP":
+            client.cache = Mock(mode=SimpleNamespace(no_loop="NOLOOP" in kind))
+        case "closing":
+            client.drain()
+        case "writes paused":
+            service.pause_clients(60_000, only_writes=True)
+        case "disk full":
+            monkeypatch.setattr(service, "write_rejection", lambda: NoSpaceError("full"))
+
+
+def route(connection: ClientConnection, *lines: str) -> object:
+    """Return the route of commands that arrive together, parsed as the connection would."""
+    client, argvs = connection.client, [line.encode().split() for line in lines]
+    received = client.wire_protocol == "resp" and connection._parser.parse_resp_fast_path(
+        b"".join(map(encode_request, argvs))
+    )
+    connection.items = []
+    return choose_route(connection, received or argvs, Shortcut(client.service))[0]
+
+
+@pytest.mark.parametrize("kind", ROUTES)
+def test_each_kind_of_client_and_command_is_routed_to_the_expected_handler(
+    connection: ClientConnection, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    become(connection.client, kind, monkeypatch)
+
+    found = {command: route(connection, command) for command in COMMANDS}
+
+    assert found == dict(zip(COMMANDS, ROUTES[kind], strict=True))
+
+
+@pytest.mark.parametrize(
+    ("lines", "wanted", "left_count"),
+    [
+        (["SET a 1", "SET b 2"], FAST_PATH, 0),
+        (["SET a 1", "INCR n"], SIMPLE, 0),
+        (["SET a 1", "GET a"], ADMITTED, 0),
+        (["MULTI", "INCR n", "EXEC"], ADMITTED, 0),
+        (["WATCH k", "GET k"], ADMITTED, 1),
+        (["MULTI", "INCR n"], LOCAL, 2),
+        (["PING", "GET k"], LOCAL, 2),
+        (["SUBSCRIBE news"], THREAD, 1),
+        (["WAIT 1 0"], THREAD, 1),
+        (["GET k"] * (REQUEST_COMMANDS_MAX + 1), THREAD, REQUEST_COMMANDS_MAX + 1),
+        ([f"EVAL {'-' * STEP_ITEM_BYTES_MAX} 0"], THREAD, 1),
+    ],
+)
+def test_first_commands_of_a_pipeline_decide_which_thread_runs_it(
+    connection: ClientConnection, lines: list[str], wanted: object, left_count: int
+) -> None:
+    assert route(connection, *lines) is wanted
+    assert len(connection.items) == left_count
+
+
+@pytest.mark.parametrize(
+    ("applies_to", "options", "open_kinds"),
+    [
+        (lambda spec: spec.name == "HSET", {}, ["read"]),
+        (lambda spec: spec.name == "GET", {}, ["write"]),
+        (lambda spec: spec.name == "EVAL", {}, ["read", "write"]),
+        (lambda spec: True, {"node_passes": lambda service: True}, ["read", "write"]),
+        (lambda spec: True, {"node_passes": lambda service: False}, []),
+        (lambda spec: True, {"client_passes": lambda client: False}, []),
+    ],
+)
+def test_optimized_reads_and_writes_cannot_skip_a_precondition(
+    connection: ClientConnection,
+    applies_to: Callable[..., bool],
+    options: dict[str, Callable[..., bool]],
+    open_kinds: list[str],
+) -> None:
+    client = connection.client
+    shortcut = Shortcut(client.service, [*CONDITIONS, Condition(applies_to, Mock(), **options)])
+
+    kinds = ("read", "write") if shortcut.is_open_for_client(client) else ()
+
+    assert [kind for kind in kinds if shortcut.is_open_for_kind(kind)] == open_kinds
