@@ -307,7 +307,7 @@ def demo_failover(_: KVStoreClient) -> None:
     """The primary is killed between two writes: another node takes over, and no write is lost."""
     # Imported here, so that all the rest runs without psutil.
     from cluster_manager import ClusterManager
-    from kvstore.node.access.open_clusters import PASSWORD_VARIABLES
+    from kvstore.settings.container import PASSWORD_VARIABLES
 
     for name in PASSWORD_VARIABLES:
         os.environ.pop(name, None)  # That password is for the user's cluster, and not for this one.

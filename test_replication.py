@@ -34,7 +34,7 @@ sys.path.append(str(Path(__file__).resolve().parent))  # PYTHONSAFEPATH leaves i
 from cluster_manager import ClusterManager
 from kvstore.client import JSONValue
 from kvstore.errors import KVError, MismatchError
-from kvstore.node.access.open_clusters import PASSWORD_VARIABLES
+from kvstore.settings.container import PASSWORD_VARIABLES
 from kvstore.version import VERSION
 from raft.core.entries import Entry, EntryKind, HardState
 from raft.core.membership import Identity, Member, MemberId, Membership, new_id

@@ -46,6 +46,7 @@ from kvstore.node.daemon.last_flags import (
 )
 from kvstore.settings.address import PORT_MAX, Address
 from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError, Settings
+from kvstore.settings.container import PASSWORD_VARIABLES
 from kvstore.settings.endpoints import DEFAULT_PORT
 from kvstore.settings.parsing import (
     SINGLE_NODE,
@@ -329,7 +330,7 @@ def node_environment() -> dict[str, str]:
     """The environment variables for node processes."""
     # Leave out the variables with which clients log in, such as KV_PASSWORD_FILE. A server would
     # mistake some of them for its own settings.
-    left_out = {*LOGIN_VARIABLES, *open_clusters.PASSWORD_VARIABLES}
+    left_out = {*LOGIN_VARIABLES, *PASSWORD_VARIABLES}
     return {name: text for name, text in os.environ.items() if name not in left_out}
 
 

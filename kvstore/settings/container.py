@@ -39,6 +39,8 @@ IMAGE_PASSWORD_VARIABLES: Final = (
     *(f"{product}_PASSWORD{suffix}" for product in PRODUCTS for suffix in ("", "_FILE")),
     *("REDIS_PASS", "DFLY_requirepass", "DFLY_PASSWORD"),
 )
+OWN_PASSWORD_VARIABLES: Final = ("KV_PASSWORD_FILE", "KV_PASSWORD", "KV_REQUIREPASS")
+PASSWORD_VARIABLES: Final = (*OWN_PASSWORD_VARIABLES, *IMAGE_PASSWORD_VARIABLES)
 IMAGE_ARGUMENT_VARIABLES: Final = (
     "REDIS_ARGS",
     *(f"{product}_EXTRA_FLAGS" for product in PRODUCTS),

@@ -22,14 +22,18 @@ from tests.support.program import ROOT, sources
 
 # The layers, from top to bottom, are the programs, these packages of ``kvstore``, the top-level
 # modules of ``kvstore``, and ``raft``. No module may import from a higher layer.
-PACKAGES: Final = """
-    cli testing manager
-    node.http node.connections node.execution node.daemon node.watchdog node.bootstrap node.server_commands node.client_state node.service
-    node.backups node.in_place_of_redis node.peers node.memory node.overload node.statistics node.scripts node.feeds node.access node.persistence store.state
-    django redis proxy failover client
-    health system settings store.commands store.data protocol text
+NODE_PACKAGES: Final = """
+    http connections execution daemon watchdog bootstrap server_commands client_state service
+    backups in_place_of_redis peers memory overload statistics scripts feeds access persistence
 """
-LAYERS: Final = ("programs", *(f"kvstore.{name}" for name in PACKAGES.split()), "kvstore", "raft")
+PACKAGES: Final = (
+    *("cli", "testing", "manager"),
+    *("node", *(f"node.{name}" for name in NODE_PACKAGES.split())),
+    *("django", "redis", "proxy", "failover", "client"),
+    *("store", "store.state", "store.commands", "store.data"),
+    *("health", "system", "settings", "protocol", "text"),
+)
+LAYERS: Final = ("programs", *(f"kvstore.{name}" for name in PACKAGES), "kvstore", "raft")
 # These modules re-export names of the client library, so they belong to the top layer.
 FACES: Final = ("kvstore", "kvstore.lock", "kvstore.login")
 
@@ -224,6 +228,19 @@ def test_packages_import_each_other_without_a_cycle() -> None:
             graph.setdefault(path.parent, set()).update(imported - {path.parent})
 
     TopologicalSorter(graph).prepare()
+
+
+@pytest.mark.slow
+def test_clients_import_nothing_from_a_node() -> None:
+    """Only the tools that work on a node's files, such as its backups, may use its code."""
+    allowed = ("kvstore.node", "kvstore.manager", "kvstore.cli", "kv_store_server")
+    assert not [
+        f"{module} imports {name}"
+        for module, path in MODULES.items()
+        if not _is_in(module, (*allowed, "test_replication"))
+        for name in _imports(path)
+        if _is_in(name, ["kvstore.node"])
+    ]
 
 
 @pytest.mark.slow
@@ -600,9 +617,10 @@ def test_documented_thread_names_match_the_code() -> None:
 def test_kvstore_readme_lists_every_package() -> None:
     named = set(re.findall(r"`(\w+)/`", (ROOT / "kvstore/README.md").read_text()))
 
-    assert named - {"raft", "kvstore"} == {
-        path.parent.name for path in ROOT.glob("kvstore/*/__init__.py")
-    }
+    folders = ("kvstore", "kvstore/node", "kvstore/store")
+    packages = {path.parent.name for each in folders for path in ROOT.glob(f"{each}/*/__init__.py")}
+
+    assert named - {"raft", "kvstore"} == packages
 
 
 def test_architecture_guide_lists_the_packages_in_layer_order() -> None:
@@ -610,7 +628,7 @@ def test_architecture_guide_lists_the_packages_in_layer_order() -> None:
     picture = guide.partition("\n kvstore/ ")[2].partition("\n\n")[0]
     packages = re.findall(r" (\w+)/", picture)
 
-    assert packages == [name for name in PACKAGES.split() if "." not in name]
+    assert packages == [name.rpartition(".")[2] for name in PACKAGES]
 
 
 @pytest.mark.slow

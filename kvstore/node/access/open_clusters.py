@@ -21,12 +21,14 @@ from kvstore.node.persistence.snapshots import read_system_value
 from kvstore.node.persistence.state_schema import StateDbError
 from kvstore.protocol.arguments import encode_arg
 from kvstore.settings.config import ConfigError, Settings
-from kvstore.settings.container import IMAGE_ARGUMENT_VARIABLES, IMAGE_PASSWORD_VARIABLES
+from kvstore.settings.container import (
+    IMAGE_ARGUMENT_VARIABLES,
+    OWN_PASSWORD_VARIABLES,
+    PASSWORD_VARIABLES,
+)
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.store.state.system_keys import HAS_NODE_PASSWORD, USER
 
-_OWN_VARIABLES: Final = ("KV_PASSWORD_FILE", "KV_PASSWORD", "KV_REQUIREPASS")
-PASSWORD_VARIABLES: Final = (*_OWN_VARIABLES, *IMAGE_PASSWORD_VARIABLES)
 _GIVE_PASSWORD: Final = "Give every node --password-file FILE (with kv-cluster, after --)"
 
 # Returns the value of a system key in a backup, or None if the key is not set.
@@ -40,7 +42,7 @@ def find_unused_variable(settings: Settings, environ: Mapping[str, str]) -> str:
     # Redis ignores the variables of its images, so a node that replaces it does too. In our image,
     # they have become the node's password by now.
     if settings.redis.is_given:
-        return next(filter(environ.get, _OWN_VARIABLES), "")
+        return next(filter(environ.get, OWN_PASSWORD_VARIABLES), "")
     flags = (name for name in IMAGE_ARGUMENT_VARIABLES if "requirepass" in environ.get(name, ""))
     return next(filter(environ.get, (*PASSWORD_VARIABLES, *flags)), "")
 

@@ -97,11 +97,6 @@ class ScriptCache:
             self._apply_cluster_flush()
             return self._flushes_count
 
-    def clear(self) -> None:
-        """Empty the local cache."""
-        with self._lock:
-            self._clear()
-
     def _apply_cluster_flush(self) -> None:
         flush = self._machine.store.system_value(SCRIPTS_FLUSHED)
         if flush != self._last_flush:

@@ -5,6 +5,8 @@
 
 A single node gets the sample commands below. After it has saved its state, it gets ``LAST``, writes
 a backup, and is killed. So the directory has both a saved state and a log with later writes.
+
+To record an earlier release again, use the script from the commit that added its data.
 """
 
 from __future__ import annotations
@@ -26,20 +28,16 @@ BACKUP: Final = "monday.kv"
 SAVE_S: Final = 65  # Long enough for a node to save its state, which it does after a minute.
 
 # This module patches the node so that its saved state keeps a range tombstone. Normally a tombstone
-# is written only on a nearly full disk, and compaction removes it right after the save. The module
-# runs in earlier commits, so it uses their import paths.
+# is written only on a nearly full disk, and compaction removes it right after the save.
 SITECUSTOMIZE: Final = """
-try:
-    from kvstore.store.state import in_place_compaction, state_db, state_schema
-except ImportError:  # before 83ae68c7
-    pass
-else:
-    compact = state_db.StateDb._compact_in_place
-    state_db.StateDb._is_short_of_space = lambda db: True
-    state_db.StateDb._copy_remaining = lambda db, *args: False
-    state_db.StateDb._compact_in_place = lambda db, *args: (
-        state_schema.cleared_databases(db._connection) or compact(db, *args)
-    )
+from kvstore.node.persistence import state_db, state_schema
+
+compact = state_db.StateDb._compact_in_place
+state_db.StateDb._is_short_of_space = lambda db: True
+state_db.StateDb._copy_remaining = lambda db, *args: False
+state_db.StateDb._compact_in_place = lambda db, *args, **options: (
+    state_schema.cleared_databases(db._connection) or compact(db, *args, **options)
+)
 """
 FLUSHED: Final = """
 SELECT 5

@@ -395,7 +395,7 @@ def test_secondary_sends_a_script_body_to_the_primary_once_per_term(primary, sec
 
 
 def test_secondary_resends_a_script_body_that_the_primary_has_evicted(primary, secondary, running):
-    primary.cache.clear()
+    primary.cache._clear()
     secondary.forward([b"INCR", b"n"], EVALSHA)
     primary.receive(secondary.messages[-1])
     secondary.receive(*primary.messages)

@@ -42,7 +42,7 @@ def test_explicitly_loaded_script_still_runs_after_a_node_clears_its_script_cach
             False,
         ]
 
-        server.service.scripts.cache.clear()
+        server.service.scripts.cache._clear()
 
         assert client.evalsha(sha, 0) == "loaded"
         assert client.script_exists(sha, other_sha) == [True, False]
@@ -64,12 +64,12 @@ def test_script_load_evicts_the_oldest_scripts_at_the_limit(
     monkeypatch.setattr("kvstore.node.server_commands.script_commands.SCRIPTS_MAX", 2)
     with client_of(server) as client:
         names = [client.script_load(script(text)[0]) for text in ("a", "b", "", "c")]
-        server.service.scripts.cache.clear()
+        server.service.scripts.cache._clear()
         assert client.script_exists(*names) == [False, False, True, True]
 
         monkeypatch.setattr("kvstore.node.server_commands.script_commands.SCRIPTS_BYTES_MAX", 100)
         client.script_load(script("x" * 90)[0])
-        server.service.scripts.cache.clear()
+        server.service.scripts.cache._clear()
         assert client.script_exists(*names) == [False] * 4
 
 
