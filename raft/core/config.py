@@ -35,8 +35,8 @@ class NodeConfig:
     commands the state machine understands (see ``StateMachine.level``).
 
     ``level_min``: a node takes no request while its state machine has a lower level. The application
-    must raise the level by a periodic command. Give the same value to ``PeerAuth``, which then
-    refuses the peers that would not understand that command.
+    must raise the level by a periodic command, which is proposed even on an almost full disk. Give
+    the same value to ``PeerAuth``, which then refuses the peers that would not understand it.
 
     ``early_failover``: while there are requests, a silent leader is replaced within about a second.
     A leader that is slow, or can't reach one of the voters, is replaced after some seconds.

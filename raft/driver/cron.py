@@ -100,9 +100,12 @@ class Cron:
             self._batches = None
 
     def _propose(self, commands: Sequence[bytes]) -> bool:
-        core = self._core
+        core, tracker = self._core, self._driver.tracker
         with self._driver.core_lock:
-            if core.role is Role.LEADER and self._driver.tracker.disk_space is not DiskSpace.NONE:
+            # The command that raises the level may use the disk's last reserve. Without it, not
+            # even reads would be served.
+            has_space = tracker.disk_space is not DiskSpace.NONE or tracker.awaits_level
+            if core.role is Role.LEADER and has_space:
                 # If the proposal fails, ``due_commands`` will return the commands again later.
                 with suppress(NoLeaderError, BusyError):
                     self._proposed = core.term, core.propose(commands) + len(commands) - 1

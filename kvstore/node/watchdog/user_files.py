@@ -112,14 +112,8 @@ class UserFiles:
             self._applies = False
         is_due = self._must_wait and self._applies
         if is_due and service.store.cluster_level.level < PASSWORD_SOURCES_LEVEL:
-            # Applying the ACL file needs cluster level 11, so normally wait until the level
-            # has risen. But raising the level takes a write, and the wait could be endless while
-            # writes are refused (on a full disk, say). In that case, start anyway if the file has
-            # no edits to apply, so that reads are served.
-            if not (rejection := service.write_rejection()) or self._changes(self._lines):
-                why = rejection or "it is raising its level"
-                return f"this node can't apply the users of its files yet: {why}"
-        elif is_due:
+            return "this node can't apply the users of its files yet: it is raising its level"
+        if is_due:
             try:
                 self._apply_changes()
             except (KVError, RaftError) as error:

@@ -22,7 +22,7 @@ class Leader(SimpleNamespace):
         self.applied_index = 0
         self.idleness = SimpleNamespace(is_idle=False)
         self.core_lock = nullcontext()
-        self.tracker = SimpleNamespace(disk_space=DiskSpace.PLENTY)
+        self.tracker = SimpleNamespace(disk_space=DiskSpace.PLENTY, awaits_level=False)
         self.core = SimpleNamespace(role=Role.LEADER, term=1, propose=self.propose)
 
     def propose(self, commands: Sequence[bytes]) -> int:
@@ -74,3 +74,14 @@ def test_background_task_stops_polling_rapidly_after_the_leader_steps_down(leade
     leader.core.role = Role.FOLLOWER
 
     assert cron() == INTERVAL_S
+
+
+@pytest.mark.parametrize("awaits_level", [False, True])
+def test_full_disk_stops_background_writes_unless_requests_wait_for_the_level(
+    leader: Any, awaits_level: bool
+) -> None:
+    leader.tracker.disk_space, leader.tracker.awaits_level = DiskSpace.NONE, awaits_level
+
+    Cron(leader, due)()
+
+    assert bool(leader.log) == awaits_level
