@@ -260,6 +260,8 @@ class ClusterStatus:
         A node is reported as lagging if it has not applied the log up to the index ``committed``.
         """
         problems = merge(_reports(self, committed))
+        if self.unsupported_nodes:
+            problems = tuple(each for each in problems if not _follows_from_old_version(each))
         flaws = tuple(each.text for each in problems if each.degrades and each.nodes)
         return replace(self, problems=problems, flaws=flaws)
 
@@ -393,7 +395,8 @@ def _reports(status: ClusterStatus, committed: int) -> Iterator[tuple[str, Itera
     found += version_problems({n.node_id: n.version for n in status.nodes if n.version})
     if unsupported := status.unsupported_nodes:
         text = (
-            f"{describe_unsupported(unsupported)}. Stop all nodes, and start them with this release"
+            f"{describe_unsupported(unsupported)}. Take a backup with the old release. Stop all "
+            "nodes, and start them with this release"
         )
         found.append(Problem.of(Code.OTHER, text, *unsupported))
     is_lost = False
@@ -425,6 +428,12 @@ def describe_unsupported(node_ids: Sequence[str]) -> str:
         f"a version before {OLDEST_PEER.version} runs on {listed(node_ids)}, and can't serve "
         f"beside {VERSION}"
     )
+
+
+def _follows_from_old_version(problem: Problem) -> bool:
+    """Whether ``problem`` adds nothing to the report that some nodes are too old to be peers."""
+    is_refused_link = problem.code == Code.LINK_CUT and problem.is_due_to_outdated_peer
+    return is_refused_link or problem.code == Code.OLD_VERSION
 
 
 def _is_judged_by_tool(problem: Problem, observer: NodeReport) -> bool:

@@ -15,6 +15,8 @@ _CURES: Final[Mapping[str, str]] = {code: code.cure for code in Code}
 # Matches OpenSSL's message for a certificate that has expired or is not valid yet. No client
 # accepts such a certificate, so the problem is critical.
 _INVALID: Final = re.compile(r"(certificate|refused): certificate (has expired|is not yet valid)")
+# Part of Raft's reason for refusing a peer that is too old. That reason also says how to upgrade.
+_OUTDATED_PEER: Final = "which can't serve beside version"
 _RANKS: Final[Mapping[str, int]] = {code: rank for rank, code in enumerate(Code)}
 # Maps a symptom to its possible causes. If a node has both the symptom and a cause, ``merge``
 # reports only the cause. For example, DISK_STUCK hides the same node's NOT_SERVING.
@@ -50,7 +52,8 @@ class Problem:
         """
         keeps_clients_out = code is Code.CERTIFICATE and _INVALID.search(text)
         severity = Severity.CRITICAL if keeps_clients_out else code.severity
-        return cls(code.value, severity.value, nodes, text, code.cure, code.section)
+        problem = cls(code.value, severity.value, nodes, text, code.cure, code.section)
+        return _with_fitting_advice(problem)
 
     @property
     def key(self) -> tuple[str, tuple[str, ...]]:
@@ -63,11 +66,23 @@ class Problem:
         return self.severity != Severity.INFO
 
     @property
+    def is_due_to_outdated_peer(self) -> bool:
+        """Whether the cause is that a node has refused a peer whose version is too old."""
+        return _OUTDATED_PEER in self.text
+
+    @property
     def summary(self) -> str:
         """The problem in a few words."""
         if not self.nodes or self.code not in _RANKS:
             return self.text
         return Code(self.code).summary.format(nodes=listed(self.nodes))
+
+
+def _with_fitting_advice(problem: Problem) -> Problem:
+    """Replace the advice about the network if a link is down only because a peer is too old."""
+    if not problem.is_due_to_outdated_peer:
+        return problem
+    return replace(problem, cure=Code.OTHER.cure, section=Code.OTHER.section)
 
 
 def listed(names: Sequence[str]) -> str:
@@ -87,7 +102,7 @@ def from_json(objects: object) -> tuple[Problem, ...]:
     uses its own advice for each problem code that it knows.
     """
     try:
-        return tuple(
+        problems = [
             Problem(
                 str(each["code"]),
                 str(each["severity"]),
@@ -98,9 +113,10 @@ def from_json(objects: object) -> tuple[Problem, ...]:
                 since=None if each["since"] is None else int(each["since"]),
             )
             for each in (objects if isinstance(objects, list) else ())
-        )
+        ]
     except (KeyError, TypeError) as error:
         raise ValueError(f"its list of problems is malformed: {error}") from None
+    return tuple(map(_with_fitting_advice, problems))
 
 
 def merge(reports: Iterable[tuple[str, Iterable[Problem]]]) -> tuple[Problem, ...]:

@@ -18,6 +18,7 @@ from kvstore.health.reports import MemberReport, NodeReport
 from kvstore.manager.remote_cluster import ClusterOperator, quorum_risk
 from kvstore.manager.status_table import health_summary, render_status
 from kvstore.text import manual_links
+from raft.transport.peer_auth import explain_outdated_peer
 
 COLUMNS = 80
 
@@ -574,3 +575,20 @@ def test_disaster_recovery_is_advised_only_if_the_majority_is_gone(first, second
 
     assert health_summary(status).plain.startswith(message)
     assert shown(status)[-1] == f"What to do: {section}"
+
+
+def test_status_gives_only_one_step_if_a_node_was_upgraded_beside_too_old_ones():
+    refusal = explain_outdated_peer("node1", "0.9.0", "0.15.0")
+    lonely = Problem.of(Code.NO_MAJORITY, f"no leader is known ({refusal})", "node3")
+    status = status_of(
+        healthy("node1", "PRIMARY", version="0.9.0", unreachable={"node3": refusal}),
+        healthy("node2", version="0.9.0"),
+        healthy("node3", "CANDIDATE", version="0.15.0", own_problems=(lonely,)),
+    )
+
+    problems = status.with_flaws(status.committed).problems
+
+    assert [each.code for each in problems] == [Code.NOT_SERVING, Code.OTHER]
+    assert all("stop all nodes" in each.text.lower() for each in problems)
+    assert {each.cure for each in (lonely, *problems)} == {Code.OTHER.cure}
+    assert from_json(to_json([lonely])) == (lonely,)
