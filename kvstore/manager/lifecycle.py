@@ -76,10 +76,10 @@ class NodeLifecycle:
         if is_bootstrap and restore_from is None:
             self.local.check_first_users()
         report_each(self.local.describe_unapplied_settings(running), report)
+        self._check_versions()
         if not missing:
             self._confirm_running(deadline, report, progress)
             return
-        self._check_versions()
         # If there is no cluster.json yet, any running nodes were started by hand. This start
         # creates that file, and its flags will apply to those nodes too. So their settings must be
         # known as well.

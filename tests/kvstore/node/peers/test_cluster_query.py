@@ -33,7 +33,6 @@ class Wire:
         self.now_ms = 1_000_000
         self.hung: set[str] = set()  # nodes that ignore their messages until ``resume``
         self.unheard: list[tuple[str, bytes]] = []
-        self.old: set[str] = set()  # nodes whose version has no cluster queries
         self.dead: set[str] = set()
         self.queried: list[str] = []  # the recipient of each query so far
         self.answers_count = 0
@@ -58,9 +57,7 @@ class Wire:
         service: Any = self.services[name]
         return ClusterQueries(service, node)
 
-    def _send(self, to: str, notice: bytes, *, level: int) -> bool:
-        if to in self.old:
-            return False
+    def _send(self, to: str, notice: bytes) -> bool:
         if to in self.hung:
             self.unheard.append((to, notice))
         else:
@@ -194,17 +191,6 @@ def test_query_that_needs_only_one_answer_ignores_a_hung_node(
     wire.hung.add("node3")
     assert wire.nodes["node1"].query_until_found(count, b"node1") == [b"1"]
     assert wire.nodes["node1"].query_until_found(count, b"node2") == [b"1"]
-
-
-def test_broadcast_request_skips_nodes_that_run_an_older_version(
-    wire: Wire, question: type[ClusterQuery]
-) -> None:
-    wire.old.add("node2")
-
-    answers = wire.nodes["node1"].query_all(question("NAME", _name))
-
-    assert (len(answers.found), answers.missing) == (2, ["node2"])
-    assert wire.queried == ["node3"]
 
 
 def test_query_to_all_nodes_succeeds_despite_a_dead_node(
