@@ -31,10 +31,13 @@ export MACHINE=$HOME/${1#root@}
 exec bash -c "${2//\/opt\//$MACHINE/opt/}"
 """
 SYSTEMCTL: Final = """#!/bin/bash
-[ "$1" = is-active ] && exit
-[ "$*" = "restart kv-store" ] && cd $MACHINE || exit 1
-if [ -e data/lock ]; then kill $(cat data/lock) && flock data/lock true; fi
-setsid {exec_start} < /dev/null >> log 2>&1 &
+cd $MACHINE
+case $* in
+    is-active*) ;;
+    "stop kv-store") kill $(cat data/lock) && flock data/lock true ;;
+    "start kv-store") setsid {exec_start} < /dev/null >> log 2>&1 & ;;
+    *) exit 1 ;;
+esac
 """
 
 
@@ -63,7 +66,7 @@ def install(terminal: Terminal, commit: str) -> None:
         (terminal.directory / host / "kv-store.toml").write_text(
             f'host = "{host}"\njoin = "{JOIN}"\nbootstrap-expect = 3\n'
         )
-        unpack = "cd /opt/kv-store && tar -x && systemctl restart kv-store"
+        unpack = "cd /opt/kv-store && tar -x && systemctl start kv-store"
         terminal.run(f"git archive {commit} | ssh root@{host} '{unpack}'")
     terminal.run(f"kv-cluster status --wait --endpoints {JOIN}")
 

@@ -88,6 +88,9 @@ def spawn(command: Sequence[str], **_: object) -> Any:
 def write_identity(directory: Path, cluster_id: str) -> None:
     draft = directory / "draft"
     draft.write_text(json.dumps({"cluster_id": cluster_id, "member_id": "m"}))
+    # A real node records its flags before it joins a cluster.
+    (directory / "last-flags").write_text("@cluster.json\n")
+    (directory / "lock").write_text("1\n\n")
     draft.replace(directory / "identity.json")
 
 
