@@ -40,10 +40,11 @@ KEYS = 3000
 CACHE_BYTES = 32 << 10  # much smaller than the state file, as it would be with millions of keys
 EMPTY_FILE_BYTES = 100_000  # an upper bound on the bytes written for a state file without keys
 
-# This program loads state files. Loading recomputes each state's hash from its rows.
+# This program loads state files with the code of an earlier release. Loading recomputes each
+# state's hash from its rows.
 PRINT_STATES = """
 import json, pathlib, sys
-from kvstore.node.persistence.state_db import StateDb
+from kvstore.persistence.state_db import StateDb
 from kvstore.version import PROGRAM
 stores = [StateDb(pathlib.Path(each), fsync=False).load()[1] for each in sys.argv[1:]]
 states = [[each.applied_index, len(each), each.recompute_state_hash()] for each in stores]
