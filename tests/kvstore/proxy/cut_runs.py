@@ -204,7 +204,7 @@ class _Network:
         self.cutter.before_send = self._before_send
         ends = [sender if sender in self.links else sender.peer]
         if kind in ("crash", "hang", "outage"):
-            self._node.service.scripts.cache.clear()
+            self._node.service.scripts.cache._clear()
             self._failures[node := self.links[ends[0]]] = kind
             ends = [end for end, each in self.links.items() if each is node]
         for end in ends:

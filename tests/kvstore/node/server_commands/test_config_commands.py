@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import logging
 import socket
+from pathlib import Path
 
 import pytest
 import redis
 
 from kvstore.node.connections.listener import TCPServer
 from tests.raft.support.clock import SteppedClock
-from tests.support.in_process.prompt_node import RawClient, client_of, connect
+from tests.support.in_process.prompt_node import PromptNode, RawClient, client_of, connect, serving
 
 
 def test_config_set_with_one_invalid_value_changes_nothing(server: TCPServer) -> None:
@@ -45,7 +46,6 @@ def test_config_set_with_one_invalid_value_changes_nothing(server: TCPServer) ->
         ("slave-priority 0", "use --preferred-primary, or --learner"),
         ("client-query-buffer-limit 1mb", "lower --max-request-bytes instead"),
         ("requirepass secret", "use ACL SETUSER default >PASSWORD, or --password-file"),
-        ("replica-read-only no", "writes go to the primary"),
         ("protected-mode off", "argument must be 'yes' or 'no'"),
         ("client-output-buffer-limit pubsub", "arguments in buffer limit configuration."),
         ("proto-max-bulk-len 100gb", "bytes here (--max-request-bytes)"),
@@ -59,6 +59,16 @@ def test_refused_config_set_explains_why(server: TCPServer, line: str, error: st
         client.execute_command("CONFIG SET", *line.split())
 
     assert str(caught.value).endswith(error)
+
+
+@pytest.mark.slow
+def test_writable_replicas_are_refused_if_secondaries_do_not_serve(tmp_path: Path) -> None:
+    with (
+        serving(PromptNode(), tmp_path, "--secondaries=refuse") as server,
+        client_of(server) as client,
+        pytest.raises(redis.ResponseError, match="writes go to the primary"),
+    ):
+        client.config_set("replica-read-only", "no")
 
 
 @pytest.mark.parametrize(

@@ -34,7 +34,8 @@ def test_leader_change_is_published_as_a_sentinel_failover_event(
     clock: SteppedClock, tmp_path: Path
 ) -> None:
     node = FollowingNode()
-    with serving(node, tmp_path, "--service-name=accounts", clock=clock) as server:
+    flags = "--service-name=accounts", "--secondaries=refuse"
+    with serving(node, tmp_path, *flags, clock=clock) as server:
         by_name, by_pattern = RawClient(server), RawClient(server)
         by_name.send_lines("SUBSCRIBE +switch-master")
         by_name.expect("*3 $9 subscribe $14 +switch-master :1")
