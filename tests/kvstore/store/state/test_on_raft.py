@@ -16,6 +16,7 @@ import raft.node
 import raft.transport.admin_requests
 from kvstore.errors import BadRequestError
 from kvstore.errors import BusyError as NotNowError
+from kvstore.node.server_commands import admin_commands
 from kvstore.node.server_commands.admin_commands import change_members
 from kvstore.protocol.replies import Reply
 from kvstore.store.state.entry_payload import encode_argvs
@@ -31,7 +32,6 @@ from raft.core.errors import (
 from raft.core.limits import STEP_S_MAX
 from raft.core.membership import Member, new_id
 from raft.core.messages import FIRST_VERSION
-from raft.driver.peers import Peers
 from raft.requests.pending import PendingRequest
 from tests.raft.support.trio import ENDLESS, QUICK, making
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
@@ -175,7 +175,7 @@ def test_state_hash_check_detects_a_diverged_follower(
 @pytest.fixture
 def believed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let new nodes join without the leader's check that their address is reachable."""
-    monkeypatch.setattr(Peers, "probe_address", lambda peers, there: None)
+    monkeypatch.setattr(admin_commands, "_check_newcomer_reachable", lambda *_: None)
 
 
 def joining(member: Member, boot_id: str = "0" * 16) -> list[bytes]:
@@ -253,27 +253,22 @@ def test_join_is_rejected_if_the_leader_cannot_reach_the_advertised_address(
     assert len(leader.status.members) == 3
 
 
-def test_node_of_version_0_1_0_cannot_join_an_upgraded_cluster(
+def test_node_that_accepts_connections_but_never_answers_cannot_join(
     make_trio: Callable[..., StoreTrio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A joining 0.1.0 node accepts connections but never answers, like the socket in this test.
-
-    Above level 1, such a node would exit at its first entry, and could cost the cluster its
-    majority.
-    """
+    """Its level is unknown, so it might exit at its first entry."""
     monkeypatch.setattr(raft.transport.admin_requests, "HANDSHAKE_TIMEOUT_S", 0.1)
     trio = make_trio(count=1)
     newcomer = trio.new_member("n9")
     leader = trio.leader()
-    with socket.create_server(("127.0.0.1", newcomer.peer_port)):
-        with monkeypatch.context() as patch:
-            store = leader.machine.store
-            patch.setattr(store, "cluster_level", store.cluster_level._replace(level=2))
-            with pytest.raises(NotNowError, match="agreed on level 2: start a newer version"):
-                change_members(leader.node, joining(newcomer))
+
+    with (
+        socket.create_server(("127.0.0.1", newcomer.peer_port)),
+        pytest.raises(NotNowError, match="nothing answers in time"),
+    ):
         change_members(leader.node, joining(newcomer))
 
-    assert len(leader.status.members) == 2
+    assert len(leader.status.members) == 1
 
 
 @pytest.mark.usefixtures("believed")
