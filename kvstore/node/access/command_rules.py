@@ -53,7 +53,7 @@ _NOT_FOR_HELP: Final = frozenset(("read", "write", "admin", "dangerous", "pubsub
 
 def categories_of(spec: CommandSpec, subcommand: str = "") -> set[str]:
     """The categories of a command, or of one of its subcommands (in upper case)."""
-    if subcommand.encode() in spec.node_subcommands:
+    if subcommand.encode() in spec.node_subcommands or "publishes" in spec.flags:
         spec = spec.node_spec
     name, flags = spec.name, spec.flags
     group_category = _OWN_CATEGORIES.get(spec.group, spec.group)

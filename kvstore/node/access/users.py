@@ -74,7 +74,11 @@ def key_flags(spec: CommandSpec, argv: Argv) -> tuple[str, str]:
     """
     if spec.key_flags:
         return spec.key_flags[0], spec.key_flags[-1]
-    if not spec.flags & {"write", "script"} or spec.name.endswith("_RO"):
+    if (
+        not spec.flags & {"write", "script"}
+        or spec.name.endswith("_RO")
+        or "publishes" in spec.flags
+    ):
         return "RO access", "RO access"
     if spec.name == "SET" and not set_needs_read_permission(argv):
         return "OW update", ""
@@ -107,7 +111,7 @@ _VALUE_READS: Final = frozenset(
 
 
 def _channels_of(spec: CommandSpec, argv: Argv) -> Sequence[bytes]:
-    if spec.name in ("PUBLISH", "SPUBLISH"):
+    if "publishes" in spec.flags:
         return argv[1:2]
     return argv[1:] if spec.name in ("SUBSCRIBE", "SSUBSCRIBE", "PSUBSCRIBE") else ()
 

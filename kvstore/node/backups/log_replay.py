@@ -88,6 +88,7 @@ def _apply(store: KeyValueStore, entries: Sequence[Entry]) -> list[None]:
     ((index, _, kind, data),) = entries
     if kind is EntryKind.COMMAND:
         store.apply(index, data)
+        store.local.take_changes()  # Nobody subscribes here, so don't collect the messages.
     else:
         store.skip(index)
     return [None]

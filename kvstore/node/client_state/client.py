@@ -26,7 +26,6 @@ from kvstore.node.feeds.blocking.pop_acks import Delivery
 from kvstore.node.feeds.change_feed import Watcher
 from kvstore.node.feeds.output_buffers import DuplexSocket, OutputBuffer
 from kvstore.node.feeds.psync.replica_server import RdbFilter, RedisReplica
-from kvstore.node.feeds.pubsub import SubscriptionKind
 from kvstore.node.feeds.tracking.tracking_table import ClientCache
 from kvstore.node.memory.consumer_reserve import ReserveClaim
 from kvstore.node.overload.fair_queue import Flow
@@ -39,6 +38,7 @@ from kvstore.protocol.arguments import encode_arg
 from kvstore.protocol.parser import Parser
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_request
+from kvstore.protocol.subscription_kind import SubscriptionKind
 from kvstore.protocol.would_block import WouldBlockError
 from kvstore.settings.buffer_limits import BufferLimit
 from kvstore.store.commands.request_parser import ClientProtocol

@@ -51,7 +51,6 @@ class ClientReader:
         self._loop = service.node.loop
         self.pacers = ClientPacers(self._loop)
         self.handshakes = TlsHandshakes(service, listen_queues)
-        self._feeds = service.feeds
         self._receiver = SocketReader(RECEIVE_BYTES)
         self._batch = Batch(service)
         # Functions to call in the event loop's next iteration, before it submits the clients'
@@ -89,8 +88,6 @@ class ClientReader:
             # this iteration's batch.
             self._deferred_step,
             self._barrier_step,
-            # Deliver the pending pub/sub messages, and then reply to their PUBLISH commands.
-            self._feeds.step,
             # Propose the clients' writes, and right after them the acknowledgements for the
             # elements that BLPOP and the like have delivered. Both then commit in one Raft round.
             self._batch.step,
@@ -230,11 +227,7 @@ class ClientReader:
         if not replies:
             return False
         connection.transition("begin_batch")
-        if self._feeds.has_deferred_messages:
-            # Reply to PUBLISH only after its message has been sent.
-            self._feeds.call_after_flush(partial(connection.send_batch_reply, replies))
-        else:
-            connection.send_batch_reply(replies)
+        connection.send_batch_reply(replies)
         return True
 
     # ---- Barriers before a command ----

@@ -57,7 +57,7 @@ from kvstore.version import PROGRAM
 
 # A command whose spec has any of these flags uses keys or channels. After the data has been migrated
 # to another cluster, such a command is redirected there.
-DATA_FLAGS: Final = frozenset({"read", "write", "script", "primary", "subscribes"})
+DATA_FLAGS: Final = frozenset({"read", "write", "script", "publishes", "subscribes"})
 
 _Check = Callable[[Client, CommandSpec, Argv], KVError | None]
 _ClientTest = Callable[[Client], bool]
@@ -187,8 +187,12 @@ def _check_write_rejection(client: Client, spec: CommandSpec, argv: Argv) -> KVE
     argv = registry.unwrap_session(argv)
     spec = registry.lookup(argv)
     reserve_bytes = service.reserve.left_bytes(client.reserve_claim)
-    is_refused = spec.may_add_data(argv) and not spec.fits_reserve(argv, reserve_bytes)
-    return rejection if is_refused else None
+    if "publishes" in spec.flags:
+        # A message takes no memory once it is delivered, but it takes disk space in the log.
+        rejection = service.write_rejection(needs_memory=False)
+    elif not spec.may_add_data(argv):
+        return None
+    return None if spec.fits_reserve(argv, reserve_bytes) else rejection
 
 
 def _takes_writes_of(client: Client) -> bool:
@@ -273,6 +277,8 @@ def check_request(client: Client, item: ParsedRequest) -> CommandSpec | KVError:
     # Choose the variant of the spec that fits these arguments. For example, a write command whose
     # arguments change nothing gets ``read_only_spec``.
     if spec.node_subcommands and item[1].upper() in spec.node_subcommands:
+        return spec.node_spec
+    if "publishes" in spec.flags and client.service.store.cluster_level.level < spec.level:
         return spec.node_spec
     if "write" in spec.flags and not registry.only_reads(spec, item):
         return spec
@@ -459,7 +465,7 @@ def _may_write(service: Service, spec: CommandSpec, argv: Argv) -> bool:
     if registry.has_write_subcommand(spec, argv):
         return True
     if "script" not in spec.flags or spec.name.endswith("_RO"):
-        return bool(spec.flags & {"write", "primary"})
+        return bool(spec.flags & {"write", "publishes"})
     if spec.name == "FCALL":
         function = find_function(service.store.system_value(LIBRARIES) or b"", argv[1])
         return function is not None and b"no-writes" not in function.flags

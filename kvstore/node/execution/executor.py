@@ -55,6 +55,7 @@ from kvstore.store.commands import registry
 from kvstore.store.commands.registry import redact_secrets
 from kvstore.store.state.store import Result
 from kvstore.text.manual_links import cluster_command
+from kvstore.version import LOGGED_MESSAGES_LEVEL
 from raft.core.errors import NoLeaderError
 from raft.transport.listener import ADMIN_CALLER
 
@@ -117,8 +118,8 @@ class Executor:
 
     def exec_request(self, argv: Argv) -> Request | None:
         """Return the queued transaction as one request, or None if the event loop can't run it."""
-        # Clear any "no primary" error that an earlier command has saved. Otherwise a PUBLISH in
-        # this transaction would fail with that error, without being tried.
+        # Clear any "no primary" error that an earlier command has saved. Otherwise a command in
+        # this transaction could fail with that error, without being tried.
         self.runner.reset_pipeline_timeout()
         return self._transactions.exec_request(argv, self)
 
@@ -134,9 +135,7 @@ class Executor:
                 yield from self._reject([items[position]], NoPrimaryError())
                 position += 1
                 continue
-            is_behind = self._service.admin_changes.is_behind or (
-                self._may_lack_changes and _has_flag(items[position], "primary")
-            )
+            is_behind = self._service.admin_changes.is_behind
             refusal = (
                 self.runner.catch_up_before(_find_spec(items[position])) if is_behind else None
             )
@@ -165,14 +164,6 @@ class Executor:
                 yield from replies
             if self._client.cache is not None or self._client.delivery is not None:
                 yield from self._finish(items[position - 1])
-
-    @property
-    def _may_lack_changes(self) -> bool:
-        """Whether this node may have missed administrative changes while it was down or cut off.
-
-        PUBLISH must then catch up before it is admitted, because the log does not check it again.
-        """
-        return not (self._node.has_leader and self._service.has_caught_up)
 
     def _reject_paused(self, item: ParsedRequest, error: KVError) -> list[bytes]:
         """Reject a command that CLIENT PAUSE was holding when this node began to close its
@@ -251,9 +242,15 @@ class Executor:
 
         A command is refused while any member's version is too old for it. But this node may just
         not have applied the log entry that says all members are upgraded. So before refusing for
-        that reason, it catches up with the log and checks again.
+        that reason, it catches up with the log and checks again. It does the same before it
+        broadcasts a message outside the log.
         """
         spec = admission.admit(self._client, item)
+        if isinstance(spec, CommandSpec) and "publishes" in spec.flags and not spec.is_for_store:
+            refusal = self.runner.cluster_level_error(LOGGED_MESSAGES_LEVEL)
+            if refusal is not None and not isinstance(refusal, NotYetKnownError):
+                return refusal
+            spec = admission.admit(self._client, item)
         if isinstance(spec, NotYetKnownError):
             refusal = self.runner.cluster_level_error(spec.needed)
             return refusal or admission.admit(self._client, item)
@@ -378,10 +375,6 @@ class Executor:
     # ---- Local commands, which do not touch the store ----
 
     def _execute_local(self, spec: CommandSpec, argv: Argv) -> Iterable[Encoded]:
-        if "primary" in spec.flags and (
-            error := self.runner.run_with_retry(self._check_can_publish)
-        ):
-            return self._reject([argv], error)
         reply, busy_s = self.call_handler(spec.name, argv)
         return self._yield_local_command_reply(argv, reply, busy_s)
 
@@ -427,7 +420,7 @@ class Executor:
         began_s = read_s()
         error = self.runner.run_with_retry(
             lambda: replies.append(self._dispatch(name, argv)),
-            needs_primary="primary" in registry.COMMANDS[name].flags,
+            needs_primary=False,
         )
         self._announce_changes()
         busy_s = read_s() - began_s
@@ -473,20 +466,6 @@ class Executor:
             )
         if discovery_commands.known_primary(self._node.status()) is None:
             raise NoLeaderError
-
-    def _check_can_publish(self) -> None:
-        """Raise a RaftError unless this client's messages would reach the subscribers on all nodes.
-
-        Raise NoPrimaryError if a failover client has left during the wait for a primary, because it
-        sends the message to another node. A plain client may not, so this check skips it.
-        """
-        client = self._client
-        if not self._service.has_caught_up:
-            client.require_thread()  # See ``_may_lack_changes``.
-        if not (client.is_served_by_any_node and self._node.has_leader):
-            self._node.check_leading()
-        if client.session_mode and not client.is_on_loop and client.disconnected_while_waiting:
-            raise NoPrimaryError
 
     # ---- Commands that turn the connection into a stream ----
 

@@ -161,7 +161,7 @@ class TransactionHandler:
     def _check_queueable(self, spec: CommandSpec) -> KVError | None:
         if "subscribes" in spec.flags or spec.name in _NEVER_QUEUED:
             return BadRequestError("Command not allowed inside a transaction")
-        if not spec.is_for_store and "primary" not in spec.flags:
+        if not spec.is_for_store and "publishes" not in spec.flags:
             return None
         if self._client.is_served_by_any_node:
             return None
@@ -315,7 +315,7 @@ class TransactionHandler:
     def _finish(self, caller: TransactionExecutor, request: QueuedTransaction) -> Reply:
         """End a transaction whose commands for the store have run, and return the reply to EXEC.
 
-        The queued commands that do not touch the store, such as PUBLISH, run now.
+        The queued commands that do not touch the store, such as PING, run now.
         """
         # Without a creation log, the store misses a key that came and went just before the reads.
         if request.kind == "read" and request.watched and request.watched.position is None:
@@ -380,7 +380,7 @@ class TransactionHandler:
         if client.cache not in (cache, None):
             self._service.feeds.tracking.invalidate_cache(client.cache)
         if client.session_mode is not None:
-            # This client retries by itself. If a command such as PUBLISH got a temporary error,
+            # This client retries by itself. If a command such as CONFIG SET got a temporary error,
             # return only that error, so that the client resends the transaction. The writes are not
             # repeated then, but the commands that don't touch the store all execute again.
             return next(filter(is_resumable, exec_replies), exec_replies)

@@ -124,9 +124,8 @@ def _grouping_traits_of(spec: CommandSpec) -> _GroupingTraits:
     # worker, which would have to fetch all key names to count them.
     is_slow = "fast" not in flags or name == "DBSIZE"
     # The reads and writes that are grouped with a script run in the script worker, which can't
-    # execute the SESSION commands. A PUBLISH (flag "primary") would run on the server, after the
-    # worker is done. Its message would then follow those that later scripts publish.
-    excludes_scripts = spec.group == "session" or "primary" in flags
+    # execute the SESSION commands.
+    excludes_scripts = spec.group == "session"
     excludes_scripts |= is_slow and "logged" in flags
     return _GroupingTraits(request_kind, is_slow and request_kind == "read", excludes_scripts)
 

@@ -32,9 +32,10 @@ from typing import Final, NamedTuple
 
 from kvstore.errors import BadRequestError, ChangesGoneError
 from kvstore.node.feeds.message_backlog import LOG, MessageBacklog, Position, has_reached
-from kvstore.node.feeds.pubsub import Message, PubSub, Subscriber, Subscription, SubscriptionKind
+from kvstore.node.feeds.pubsub import Message, PubSub, Subscriber, Subscription
 from kvstore.node.persistence.state_machine import StoreMachine
 from kvstore.protocol.resp import OK_LINE
+from kvstore.protocol.subscription_kind import SubscriptionKind
 from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
 from kvstore.store.state.entry_payload import encode_payload
 from raft.core.membership import MemberId

@@ -19,7 +19,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from enum import Enum
 from itertools import chain
 from typing import Final, Protocol
 
@@ -30,20 +29,13 @@ from kvstore.protocol.glob_patterns import Matcher, compile_glob, glob_match
 from kvstore.protocol.keyspace_events import CHANNEL_PREFIX
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_push
+from kvstore.protocol.subscription_kind import SubscriptionKind
 
 NAMES_BYTES_MAX: Final = 32 << 20  # the limit for one client's channel names and patterns together
 NAME_OVERHEAD_BYTES: Final = 64  # even a short name takes some memory
 # Buffered Pub/Sub messages are sent as soon as they exceed this size. A larger batch might not fit
 # into a socket's send buffer.
 DEFERRED_BYTES_MAX: Final = 16 * 1024
-
-
-class SubscriptionKind(Enum):
-    """The kind of a subscription. The value is its prefix in Redis, such as "p" in ``psubscribe``."""
-
-    CHANNEL = b""
-    PATTERN = b"p"
-    SHARD = b"s"
 
 
 class Subscriber(Protocol):

@@ -166,7 +166,7 @@ class StoreMachine(StateMachine):
             changes.event_classes = self.local.event_classes
             self.store.context.events = changes.events if changes.event_classes else None
             due = self.saves.until_overdue(entries) if self.disk.is_tight else entries
-            applied = self._apply_locked(changes.track(due) if changes.event_classes else due)
+            applied = self._apply_locked(changes.track(due))
         if applied:
             changes.term = entries[len(applied) - 1].term
             changes.is_new_term = changes.term > self._applied_term

@@ -1,12 +1,10 @@
 """The encoding of a forwarded script request, and of its outcome.
 
-Nodes exchange three messages outside the log:
+Nodes exchange two messages outside the log:
 
     RUN member boot term floor (serial text)...    asks the primary to run requests
     OUTCOME name index reply...                    has the replies of a request that needs no
                                                    log entry, such as a read-only script
-    PUBLISHED index                                tells all nodes that the Pub/Sub messages of the
-                                                   scripts up to this entry have been sent
 
 The fields are:
 
@@ -20,7 +18,7 @@ An outcome is a list of encoded replies, with three special cases:
 
 - It is empty if a watched key has changed.
 - It begins with an empty string if the whole request was refused.
-- It ends with HAS_PUBLISHED if the request has published messages.
+- From a primary of level 11, it ends with HAS_PUBLISHED if the request has published messages.
 
 The answers that go through the log are in ``kvstore/store/state/forwarded_script_entries.py``.
 """
@@ -44,8 +42,7 @@ from raft.core.limits import APP_MESSAGES_BYTES_MAX, APPEND_BYTES_MAX
 
 RUN_MESSAGE: Final = b"RUN"
 OUTCOME_MESSAGE: Final = b"OUTCOME"
-PUBLISHED_MESSAGE: Final = b"PUBLISHED"
-# Appended to a request's replies if its scripts have published Pub/Sub messages. It can't be
+# A primary of level 11 may append this to a request's replies, and it is ignored. It can't be
 # mistaken for a reply, because no RESP reply begins with a letter.
 HAS_PUBLISHED: Final = b"published"
 # The primary's answer that means: "This request has had no effect, and never will." The client's
@@ -216,7 +213,6 @@ def result_commands(
     monitored: Sequence[Call],
     *,
     has_other_effects: bool,
-    awaits_messages: bool = False,
     is_disk_full: bool = False,
 ) -> list[Write]:
     """Return the commands to log for a script request that a secondary has forwarded.
@@ -225,12 +221,10 @@ def result_commands(
     effect and its replies fit into a direct message. Such a request needs no log entry, and the
     primary answers it with an OUTCOME message.
 
-    - ``has_other_effects`` forces a log entry even without writes. It is set if the scripts have
-      published Pub/Sub messages, or if the replies must be stored for a retry.
-    - ``awaits_messages`` tells the secondary to wait for those Pub/Sub messages before it answers
-      the client (``kvstore/node/scripts/forward_publish.py``).
+    ``has_other_effects`` forces a log entry even without writes. It is set if the scripts have
+    messages to broadcast, or if the replies must be stored for a retry.
     """
-    encoded = encode_outcome(replies) + [HAS_PUBLISHED] * awaits_messages
+    encoded = encode_outcome(replies)
     calls = encode_monitored_calls(monitored) if request.wants_argv and monitored else b""
     if request.is_logged:
         called = [(NO_ENVELOPE, [b"CALLED", request.name, calls])] if calls else []

@@ -14,8 +14,7 @@ Rule 3: messages may be lost, so a request is resent until it is answered or rul
 Rule 4: a request that was not executed is not retried here, because its client may have left. It
 waits until a primary accepts writes, and then fails with AskAgainError, so that the caller can
 retry.
-Rule 5: a client gets its outcome only once this node has applied every entry that the script saw,
-and has received the messages that the script published (``kvstore/node/scripts/forward_publish.py``).
+Rule 5: a client gets its outcome only once this node has applied every entry that the script saw.
 Rule 6: each primary is sent a script's code only once. If the primary has evicted the code, it
 answers ASK_AGAIN before it runs anything, and the retry includes the code.
 
@@ -42,7 +41,6 @@ from kvstore.node.scripts.forward_encoding import (
     HAS_PUBLISHED,
     MESSAGE_BYTES_MAX,
     OUTCOME_MESSAGE,
-    PUBLISHED_MESSAGE,
     RUN_MESSAGE,
     TIMED_OUT,
     WAIT_S_MAX,
@@ -53,7 +51,6 @@ from kvstore.node.scripts.forward_encoding import (
     request_name,
 )
 from kvstore.node.scripts.forward_preparer import RequestPreparer
-from kvstore.node.scripts.forward_publish import PublishBarrier
 from kvstore.node.scripts.forward_receiver import ScriptReceiver
 from kvstore.node.scripts.script_cache import SCRIPTS_MAX, ScriptCache
 from kvstore.node.scripts.script_request import ScriptRequest
@@ -124,11 +121,9 @@ class ScriptForwarder(ApplyObserver):
         self._boot_id = node.boot_id.encode()
         preparer = RequestPreparer(node, kill=kill, find_user=find_user)
         receiver = ScriptReceiver(node, machine, cache, preparer, send=self._send, submit=submit)
-        self._published = PublishBarrier(node.loop)
         self.message_handlers: Mapping[bytes, Callable[..., None]] = {
             RUN_MESSAGE: receiver.on_message,
             OUTCOME_MESSAGE: self._on_outcome_message,
-            PUBLISHED_MESSAGE: self._published.on_message,
         }
         self._by_log = LogForwarder(
             node, machine, cache, preparer, propose=propose, submit=submit, finish=self._finish
@@ -302,9 +297,6 @@ class ScriptForwarder(ApplyObserver):
         if changes.term > self._applied_term:
             with self._lock:
                 self._applied_term = changes.term
-            # Some script replies may be waiting for Pub/Sub messages from the old primary. A new
-            # term has begun and those messages will not come, so send the replies now.
-            self._published.release(self._machine.store.applied_index)
         if changes.has_script_requests or changes.is_snapshot:
             self._update_subscription()
         self._by_log.on_applied(changes)
@@ -393,10 +385,7 @@ class ScriptForwarder(ApplyObserver):
             # script's reply, so that the blocked client is served before the script's caller can
             # send another command.
             finish = partial(self._node.call_soon, finish)
-        if has_published and not self._node.is_leader:
-            self._published.call_after(result.entry_index, finish)
-        else:
-            finish()
+        finish()
 
     def _hold(self, requests: Sequence[ScriptRequest]) -> None:
         """Keep requests that were not executed until there is a primary to retry them on.

@@ -46,7 +46,6 @@ def _is_eligible(spec: CommandSpec) -> bool:
         spec.name in COMMAND_FUNCTIONS
         and spec.function_validates
         and spec.first_key == 1
-        and "primary" not in spec.flags
         and not (spec.more_keys or spec.subcommands or spec.wait_ms)
     )
 

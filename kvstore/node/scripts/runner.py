@@ -73,6 +73,7 @@ from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.protocol.limits import SMALL_REQUEST_BYTES, compute_room_bytes
 from kvstore.protocol.replies import OK, Argv, Reply, SimpleString
 from kvstore.protocol.resp import ReplyParser, decode_error, encode_reply, error_text
+from kvstore.protocol.subscription_kind import get_channel_kind
 from kvstore.protocol.unsupported_commands import module_hint
 from kvstore.store.commands import registry
 from kvstore.store.commands.dispatch import COMMAND_FUNCTIONS, validate_args
@@ -205,6 +206,8 @@ class ScriptRunner:
         # ``_bytes_left``.
         self._until_s = 0.0
         self._bytes_left = 0
+        # The batch's cache of the number of subscribers, by the kind and name of the channel.
+        self._subscriber_counts: dict[tuple[bytes, bytes], int] = {}
         # The state of the running request and script.
         self._writes: list[Argv] = []
         # The last of ``_writes`` if it is a deletion that the next one may be joined to, or else [].
@@ -253,6 +256,7 @@ class ScriptRunner:
         # Its random seed depends on a count of recent SPOPs. Reset that count, because it may
         # include SPOPs that ran here but never reached the log.
         context.draws = 0, 0
+        self._subscriber_counts.clear()
         self._calls.begin_batch(wants_argv=header.wants_argv)
         if header.forgets_scripts:
             self._scripts.clear()
@@ -395,6 +399,8 @@ class ScriptRunner:
             if session_tag is not None or spec.name == "SESSION":
                 raise BadRequestError("SESSION can't stand beside a script in a transaction")
             _check_permissions(self._user, spec, argv)
+            if "publishes" in spec.flags:
+                return encode_reply(self._publish(argv))
             return encode_reply(self._execute_command(spec, argv), protocol)
         except KVError as error:
             self._note_limit(error)
@@ -521,7 +527,8 @@ class ScriptRunner:
         raise BadRequestError("Write commands are not allowed from read-only scripts.")
 
     def _check_level(self, spec: CommandSpec, argv: Argv) -> None:
-        if registry.required_cluster_level(argv) > self._level:
+        # Below LOGGED_MESSAGES_LEVEL, the server broadcasts a script's messages.
+        if registry.required_cluster_level(argv) > self._level and "publishes" not in spec.flags:
             raise NotYetKnownError("not all members know this command yet")
 
     def _check_write(self, spec: CommandSpec, argv: Argv) -> None:
@@ -531,8 +538,14 @@ class ScriptRunner:
 
         - The script has already deleted or popped something, as when it drains a queue.
         - The script has not called LMOVE or RPOPLPUSH (_MOVES explains why).
+
+        A message needs no memory. On a full disk, it may only follow a deletion or a pop.
         """
-        if spec.may_add_data(argv):
+        if "publishes" in spec.flags:
+            is_draining = self._has_deleted or self._has_moved
+            if not (is_draining or isinstance(self._rejection_error(), OutOfMemoryError)):
+                self._refuse()
+        elif spec.may_add_data(argv):
             if self._has_moved or not self._has_deleted:
                 self._refuse()
         elif spec.name in _MOVES:
@@ -665,9 +678,16 @@ class ScriptRunner:
                 return argv[1]
             case "INFO" | "PUBSUB":
                 return self._call_server(b"CALL", argv)
-        self._writes.append(argv)  # PUBLISH or SPUBLISH
-        # The message is published only after the commit, so report 0 receivers.
-        return 0
+        return self._publish(argv)
+
+    def _publish(self, argv: Argv) -> Reply:
+        """Record a PUBLISH or SPUBLISH among the writes, and return the number of subscribers."""
+        self._writes.append(argv)
+        channel = get_channel_kind(argv).value, argv[1]
+        if channel not in self._subscriber_counts:
+            ((_, count),) = self._query_server([[b"SUBSCRIBERS", *channel]])
+            self._subscriber_counts[channel] = int(count)
+        return self._subscriber_counts[channel]
 
     def _call_server(self, query: bytes, argv: Argv) -> Reply:
         """Send a script's command to the server process. Return the reply, or raise its error."""
@@ -738,7 +758,7 @@ _CALL_CONDITIONS: Final = (
     ),
     _CallCondition(
         lambda runner: runner._reads_only,
-        lambda spec: "write" in spec.flags or "primary" in spec.flags,
+        lambda spec: "write" in spec.flags,
         ScriptRunner._refuse_write,
     ),
     # The node is out of memory or disk space (see ``Service.write_rejection``).

@@ -56,7 +56,6 @@ from kvstore.node.access.users import User
 from kvstore.node.persistence.state_machine import StoreMachine
 from kvstore.node.scripts.call_observer import CallReport, ScriptObserver
 from kvstore.node.scripts.forward_encoding import result_commands
-from kvstore.node.scripts.forward_publish import announce_published
 from kvstore.node.scripts.script_batch import BatchEncoder, Ceilings, ScriptBatch, locate_step
 from kvstore.node.scripts.script_cache import ScriptCache
 from kvstore.node.scripts.script_request import GATE_TIMEOUT_S, ScriptRequest
@@ -67,6 +66,7 @@ from kvstore.node.scripts.worker_protocol import ScriptBatchHeader
 from kvstore.node.scripts.write_gate import WriteGate
 from kvstore.protocol.replies import Argv, without_traceback
 from kvstore.protocol.resp import decode_error, encode_reply, error_text
+from kvstore.protocol.subscription_kind import SubscriptionKind
 from kvstore.store.commands import registry
 from kvstore.store.data.engine.unique_timestamps import ASK_FOR_TIME, timestamp_digit_for_term
 from kvstore.store.state.batch_sessions import ResumeError
@@ -129,7 +129,7 @@ class ScriptScheduler:
         write_rejection: Callable[[], KVError | None],
         with_evictions: Callable[[Sequence[Write]], Sequence[Write]],
         mark_evictions_proposed: Callable[[], None],
-        publish: Callable[[Argv], object],
+        broadcast: Callable[[Argv], object],
         forward_to_leader: Callable[[], bool],
         ceilings: Callable[[], Ceilings],
         find_room_bytes: Callable[[], int],
@@ -145,6 +145,7 @@ class ScriptScheduler:
           memory or disk space.
         - ``with_evictions`` takes a list of writes, and appends commands that evict keys to make
           room. ``mark_evictions_proposed`` is called once those are proposed, or never will be.
+        - ``broadcast`` sends a script's message while the cluster level keeps it out of the log.
         - ``forward_to_leader`` says whether scripts' writes may be forwarded to a new primary if
           this node has lost leadership.
         - ``ceilings`` returns the memory and disk limits that scripts must stay within.
@@ -163,7 +164,7 @@ class ScriptScheduler:
         self._with_evictions = with_evictions
         self._mark_evictions_proposed = mark_evictions_proposed
         self._ceilings, self._find_room_bytes = ceilings, find_room_bytes
-        self._publish = publish
+        self._broadcast = broadcast
         self._forward_to_leader = forward_to_leader
         self._find_user = find_user
         self._observer = observer
@@ -729,6 +730,10 @@ class ScriptScheduler:
             return [[b"CALL", self._call_server(query[1:])]]
         if query[0] == b"ADMIT":
             return [[b"ADMIT", encode_reply(self._admission.check(query[1:]))]]
+        if query[0] == b"SUBSCRIBERS":
+            with self._machine.lock:
+                count = self._machine.store.count_subscribers(SubscriptionKind(query[1]), query[2])
+            return [[b"SUBSCRIBERS", b"%d" % count]]
         if query[0] == b"PROGRESS":
             batch_s = self._node.clock.now_s() - batch.began_s
             batch.has_reported_deletions |= query[1] == b"DELETIONS"
@@ -800,7 +805,7 @@ class ScriptScheduler:
             _, step, error = results[0]
             batch.refusal = int(step), decode_error(error.decode())
         else:
-            batch.load_results(results)
+            batch.load_results(results, self._machine.store.cluster_level.level)
 
     # ---- Committing a batch ----
 
@@ -844,8 +849,7 @@ class ScriptScheduler:
                     replies,
                     writes,
                     batch.calls.monitored.get(number, ()),
-                    has_other_effects=bool(keeps[-1] or batch.messages[number]),
-                    awaits_messages=bool(batch.messages[number]),
+                    has_other_effects=bool(keeps[-1] or batch.broadcasts[number]),
                     is_disk_full=bool(self._node.internal.disk_space_alarm),
                 )
         self._trim_to_entry_size(batch, keeps)
@@ -903,7 +907,7 @@ class ScriptScheduler:
             with self._changed:
                 self._reruns.appendleft(rest)
         batch.requests, batch.writes = batch.requests[:count], batch.writes[:count]
-        batch.replies, batch.messages = batch.replies[:count], batch.messages[:count]
+        batch.replies, batch.broadcasts = batch.replies[:count], batch.broadcasts[:count]
         # Drop the batch's command statistics. They include the requests that were requeued above,
         # which will be counted again when they rerun.
         batch.calls = CallReport(monitored=batch.calls.monitored)
@@ -939,12 +943,8 @@ class ScriptScheduler:
             self._end_commit()
             return
         self._end_commit()
-        for argv in chain(*batch.messages):
-            self._publish(argv)
-        if any(
-            each.name and sent for each, sent in zip(batch.requests, batch.messages, strict=True)
-        ):
-            announce_published(self._node, pending.last_index)
+        for argv in chain(*batch.broadcasts):
+            self._broadcast(argv)
         self._observer.record_calls(batch.calls)
         for number, request in enumerate(batch.requests):
             # Record latency and MONITOR output only for this node's own clients. A forwarded

@@ -34,6 +34,7 @@ from kvstore.store.state.entry_payload import (
 from kvstore.store.state.local.slow_log import SlowLog
 from kvstore.store.state.store import KeyValueStore
 from kvstore.store.state.transactions import ReadVersion
+from kvstore.version import LOGGED_MESSAGES_LEVEL
 
 # The commands that name or include a script.
 _WITH_CODE: Final = frozenset(("EVAL", "EVALSHA", "EVAL_RO", "EVALSHA_RO", "SCRIPT"))
@@ -110,13 +111,16 @@ class ScriptBatch:
         self.has_met_expired_keys = False
         self.replies: list[Sequence[Reply] | None] = []
         self.writes: list[list[Write]] = []  # one list of writes for each request
-        self.messages: list[list[Argv]] = []  # PUBLISH commands, by request
+        # Below LOGGED_MESSAGES_LEVEL, the PUBLISH commands to broadcast after the commit, by
+        # request. From that level on, they are among the writes.
+        self.broadcasts: list[list[Argv]] = []
         self.calls = CallReport()  # the commands that the batch's scripts called
 
-    def load_results(self, results: Sequence[Argv]) -> None:
+    def load_results(self, results: Sequence[Argv], level: int) -> None:
         """Validate and store the worker's results. Raises MALFORMED_MESSAGE_ERRORS.
 
-        The worker is not trusted, because a script may have escaped the sandbox.
+        The worker is not trusted, because a script may have escaped the sandbox. ``level`` is the
+        cluster level.
         """
         rest: Iterator[Argv] = iter(results)
         _, *ends = next(rest)
@@ -138,23 +142,23 @@ class ScriptBatch:
                 before = len(writes)
                 for args in islice(rest, count):
                     envelope, command = _parse_write(args, request.user)
-                    if "primary" in command.spec.flags:
+                    if "publishes" in command.spec.flags and level < LOGGED_MESSAGES_LEVEL:
                         messages.append(command)
                     else:
                         writes.append((envelope, command))
                 reports.append(StepReport(took_us, len(writes) - before, bool(allows_oom)))
             self.step_reports.append(reports)
             self.writes.append(writes)
-            self.messages.append(messages)
+            self.broadcasts.append(messages)
         self.calls = decode_call_report([*rest])
 
     def abort_first_request(self) -> None:
         """End the batch before it runs, because a key that its first request watches has changed."""
         self.requests, self.remaining = self.requests[:1], self.requests[1:]
-        self.replies, self.writes, self.messages, self.step_reports = [None], [[]], [[]], [[]]
+        self.replies, self.writes, self.broadcasts, self.step_reports = [None], [[]], [[]], [[]]
 
     def have_written(self) -> Iterator[bool]:
-        """Yield one flag per request: True if one of its write commands has changed data.
+        """Yield one flag per request: True if it has changed data, or has a message for the log.
 
         A read that deletes an expired key does not count, although it appears in ``self.writes``.
         """
@@ -162,7 +166,7 @@ class ScriptBatch:
 
     def have_effects(self) -> Iterator[bool]:
         """Yield one flag per request: True if it has changed data or published a message."""
-        return map(any, zip(self.have_written(), self.messages, strict=True))
+        return map(any, zip(self.have_written(), self.broadcasts, strict=True))
 
     def keep_expired_keys(self) -> None:
         """Cancel the deletion of expired keys, unless the scripts have also made other writes.
@@ -375,7 +379,7 @@ def _parse_write(args: Argv, user: User) -> tuple[Envelope, Command]:
     envelope, argv = split_envelope(args)
     command = parse_command(argv)
     spec = command.spec
-    is_allowed = (spec.is_for_store and spec.group != "session") or "primary" in spec.flags
+    is_allowed = spec.is_for_store and spec.group != "session"
     if not is_allowed or envelope.session_tag or envelope.batch_tag:
         raise BadRequestError(f"{spec.name} is not a write that a script can make")
     if not user.is_unrestricted and user.denial(spec, command) is not None:

@@ -267,7 +267,7 @@ class SpeculativeRunner:
 
     def _needs_primary(self, batch: ScriptBatch, number: int) -> bool:
         """Whether the request wrote, published, or called a script that this node lacks."""
-        writes, messages = batch.writes[number], batch.messages[number]
+        writes, messages = batch.writes[number], batch.broadcasts[number]
         # If the scripts write or publish, forward later requests for them without trying them here.
         # ``writes`` also has reads that deleted an expired key. Those do not count, because the
         # script's next run will probably find no expired key.

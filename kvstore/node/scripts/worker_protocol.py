@@ -51,6 +51,8 @@ While the batch runs, the worker may send these queries:
         Asks for a unique timestamp. The answer is TIME microseconds.
     CALL command
         Has the server execute INFO or PUBSUB. The answer is CALL reply, in RESP.
+    SUBSCRIBERS kind channel
+        Asks for the reply to PUBLISH or SPUBLISH. The answer is SUBSCRIBERS count.
     ADMIT command
         Has the server check a script's call. The answer is ADMIT and an error or a null, in RESP.
 

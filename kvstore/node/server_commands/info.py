@@ -33,7 +33,6 @@ from functools import lru_cache
 from typing import Final
 
 from kvstore.node.client_state.client import Client
-from kvstore.node.feeds.pubsub import SubscriptionKind
 from kvstore.node.memory.resident_memory import read_proc_file, resident_bytes
 from kvstore.node.server_commands.admin_commands import NodeRole, applied_index_and_hash
 from kvstore.node.server_commands.advertised_master import as_advertised
@@ -47,6 +46,7 @@ from kvstore.node.server_commands.discovery_commands import (
 from kvstore.node.server_commands.registration import handles
 from kvstore.node.service.service import Service
 from kvstore.protocol.replies import Argv, Double, Reply, Verbatim
+from kvstore.protocol.subscription_kind import SubscriptionKind
 from kvstore.store.commands.registry import COMMANDS
 from kvstore.store.state.function_libraries import decode_libraries
 from kvstore.store.state.system_keys import LIBRARIES

@@ -14,7 +14,6 @@ from typing import Final, Protocol, cast
 from kvstore.errors import BadRequestError
 from kvstore.node.client_state.client import Client
 from kvstore.node.feeds.handover import TICKET_PREFIX, Ticket
-from kvstore.node.feeds.pubsub import SubscriptionKind
 from kvstore.node.peers.cluster_query import ClusterQuery
 from kvstore.node.server_commands.registration import handles
 from kvstore.node.server_commands.subcommands import check_max_args, run_subcommand
@@ -22,6 +21,7 @@ from kvstore.node.service.service import Service
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv, Reply
+from kvstore.protocol.subscription_kind import SubscriptionKind
 from kvstore.store.commands.registry import command_name
 
 _SUBSCRIPTION_KINDS: Final = {
@@ -91,8 +91,9 @@ def redeem_ticket(client: Client, argv: Argv) -> Reply:
 
 @handles("PUBLISH")
 @handles("SPUBLISH")
-def _publish(client: Client, argv: Argv) -> Reply:
-    return client.service.feeds.publish(argv, defer=client.is_on_loop)
+def _broadcast(client: Client, argv: Argv) -> Reply:
+    """Publish below LOGGED_MESSAGES_LEVEL. From that level on, the store executes the command."""
+    return client.service.feeds.broadcast(argv)
 
 
 def _local_channels(service: Service, args: Argv) -> Sequence[bytes]:
@@ -166,7 +167,7 @@ def subscribed_mode_error(client: Client, spec: CommandSpec, argv: Argv) -> BadR
     In RESP2, a subscriber could mistake the command's reply for a message.
     """
     is_monitor = client in client.service.feeds.monitors
-    if is_monitor and spec.flags & {"read", "write", "script", "primary"}:
+    if is_monitor and spec.flags & {"read", "write", "script", "publishes"}:
         return BadRequestError("Replica can't interact with the keyspace")
     if client.protocol == 3 or not client.is_subscribed:
         return None

@@ -95,6 +95,8 @@ def _full_name(spec: CommandSpec, subcommand: str = "") -> bytes:
 
 def _redis_flags(spec: CommandSpec) -> list[str]:
     """Return a command's flags, in Redis' names and order."""
+    if "publishes" in spec.flags:
+        spec = spec.node_spec  # Redis does not count a message as a write.
     own = spec.flags
     is_script, is_transaction = "script" in own, spec.group == "transactions"
     is_free = "no_auth" in own

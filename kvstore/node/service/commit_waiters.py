@@ -1,14 +1,14 @@
 """Asks the primary to report each commit at once while this node's clients wait for writes.
 
 To save messages, the primary normally tells a secondary of commits late
-(``raft/core/replication_policy.py``). That would delay blocked clients, keyspace notifications,
+(``raft/core/replication_policy.py``). That would delay blocked clients, subscribers,
 invalidations, FOLLOW and Redis replicas.
 
 These cases do not need this module:
 
 - If a secondary's own read or write waits for a commit, the primary knows that and reports the
   commit at once.
-- PUBLISH and MONITOR do not go through the log.
+- MONITOR does not go through the log.
 - For forwarded scripts, ``ScriptForwarder.forward`` makes its own request for prompt reports.
 """
 
@@ -24,7 +24,7 @@ from raft.node import RaftNode
 class CommitWaiters:
     """Makes sure that this node learns of commits at once while its clients wait for changes.
 
-    Examples are clients in BLPOP, and subscribers to keyspace notifications. Without this, the
+    Examples are clients in BLPOP, and subscribers. Without this, the
     primary may delay telling a secondary of a commit.
     """
 
@@ -45,7 +45,7 @@ class CommitWaiters:
         feeds = self._feeds
         if (
             self._blocked
-            or feeds.has_event_subscribers
+            or feeds.pubsub.has_subscribers
             or feeds.tracking
             or feeds.changes.has_watchers
             or self._replicas.attached

@@ -26,7 +26,6 @@ from kvstore.node.feeds.migration_changes import ChangedKeys
 from kvstore.node.feeds.output_buffers import ReplySender
 from kvstore.node.feeds.psync.full_sync import RdbSnapshots
 from kvstore.node.feeds.psync.replica_server import ReplicaServer
-from kvstore.node.feeds.pubsub import SubscriptionKind
 from kvstore.node.feeds.tracking.redirects import RedirectTarget
 from kvstore.node.in_place_of_redis.rdb_saves import RdbSaver
 from kvstore.node.memory.access_gossip import KEY_ACCESS_MESSAGE, KeyAccessGossip
@@ -69,6 +68,7 @@ from kvstore.node.statistics.script_call_stats import ScriptStats
 from kvstore.node.statistics.stats import Statistics
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.replies import Argv
+from kvstore.protocol.subscription_kind import SubscriptionKind
 from kvstore.settings.config import LOG_LEVELS, ROWS, Settings
 from kvstore.settings.rows import Setting
 from kvstore.store.state.entry_payload import decode_argvs, encode_payload
@@ -180,7 +180,7 @@ class Service:
             self.write_rejection,
             self.memory.with_evictions,
             self.memory.pending.mark_proposed,
-            self.feeds.publish,
+            self.feeds.broadcast,
             forward_to_leader=lambda: self.serves_as_secondary,
             ceilings=self.reserve.script_ceilings,
             find_room_bytes=self.memory.find_request_room_bytes,
@@ -467,12 +467,12 @@ class Service:
 
     # ---- Admission ----
 
-    def write_rejection(self) -> KVError | None:
+    def write_rejection(self, *, needs_memory: bool = True) -> KVError | None:
         """Return the error for writes that add data, if any: usually out of memory or disk space."""
         reason = self.health.alarms.get(Code.TWO_CLUSTERS)
         if reason and self.node.is_leader and not len(self.store):
             return NoPrimaryError(reason)
-        if self.memory.may_be_reached and self.memory.is_out_of_memory:
+        if needs_memory and self.memory.may_be_reached and self.memory.is_out_of_memory:
             return OutOfMemoryError("command not allowed when used memory > 'maxmemory'.")
         if alarm := self.node.internal.disk_space_alarm:
             return NoSpaceError(alarm)

@@ -24,6 +24,7 @@ from kvstore.protocol.keyless_command_checks import (
     validate_eval_numkeys,
 )
 from kvstore.protocol.subcommand_spec import Subcommand, SubcommandTable
+from kvstore.version import LOGGED_MESSAGES_LEVEL
 
 _generic = partial(CommandSpec, "generic")
 _session = partial(CommandSpec, "session")
@@ -378,12 +379,12 @@ TABLE: Final = (
             check=check_channels),
     _pubsub("SUNSUBSCRIBE [channel ...]", -1, "subscribes resp", ALL_KEYS, "7.0.0",
             "Unsubscribes from these shard channels, or from all."),
-    _pubsub("PUBLISH channel message", 3, "fast primary in_batch on_loop", NO_KEYS, "2.0.0",
+    _pubsub("PUBLISH channel message", 3, "write publishes fast allow_oom", NO_KEYS, "2.0.0",
             "Sends a message to a channel. Returns the number of subscribers.",
-            check=check_publish),
-    _pubsub("SPUBLISH channel message", 3, "fast primary in_batch on_loop", ONE_KEY, "7.0.0",
+            check=check_publish, level=LOGGED_MESSAGES_LEVEL),
+    _pubsub("SPUBLISH channel message", 3, "write publishes fast allow_oom", ONE_KEY, "7.0.0",
             "Like PUBLISH, for a shard channel.",
-            check=check_channel),
+            check=check_channel, level=LOGGED_MESSAGES_LEVEL),
     _pubsub("PUBSUB subcommand [argument ...]", -2, "", NO_KEYS, "2.8.0",
             "Shows which channels have subscribers at this node.",
             subcommands=_PUBSUB),

@@ -59,6 +59,7 @@ from kvstore.protocol.replies import (
 )
 from kvstore.protocol.resp import OK_LINE
 from kvstore.protocol.slot_map import Shard
+from kvstore.protocol.subscription_kind import SubscriptionKind, get_channel_kind
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.store.commands.dispatch import (
     ENTRY_HANDLERS,
@@ -79,7 +80,11 @@ from kvstore.store.data.engine.databases import (
     database_of,
 )
 from kvstore.store.data.engine.dirty_rows import KeyRow, RowSlice, SessionRow, TableFlush
-from kvstore.store.data.engine.execution_context import ExecutionContext, ExpiryTime
+from kvstore.store.data.engine.execution_context import (
+    ExecutionContext,
+    ExpiryTime,
+    PublishedMessage,
+)
 from kvstore.store.data.engine.keyspace import Keyspace
 from kvstore.store.data.table.lazy_free import STEP_ITEMS
 from kvstore.store.state.batch_sessions import KeptReply, encode_kept
@@ -793,6 +798,19 @@ class KeyValueStore:
         """
         return OK
 
+    def _apply_publish(self, keys: Keyspace, argv: Argv) -> Reply:
+        """Apply PUBLISH or SPUBLISH. The node delivers the message after the entry is applied.
+
+        The state does not change, and neither does the revision.
+        """
+        kind = get_channel_kind(argv)
+        self.local.changes.events.append(PublishedMessage(kind, argv[1], argv[2]))
+        return self.count_subscribers(kind, argv[1])
+
+    def count_subscribers(self, kind: SubscriptionKind, channel: bytes) -> int:
+        """Return how many subscriptions, at all nodes, get a message on this channel."""
+        return 0
+
     def _next_session_position(self) -> int:
         """Return an ever-increasing number that marks a session as the most recently used.
 
@@ -1338,6 +1356,8 @@ _STORE_COMMANDS: Final[Mapping[bytes, Callable[[KeyValueStore, Keyspace, Argv], 
     b"SESSION": KeyValueStore._apply_session,
     b"FENCE": KeyValueStore._apply_fence,
     b"KEEP": KeyValueStore._apply_keep,
+    b"PUBLISH": KeyValueStore._apply_publish,
+    b"SPUBLISH": KeyValueStore._apply_publish,
     b"SYSTEM": KeyValueStore._apply_system,
     b"CLOCK": KeyValueStore._apply_clock,
     b"LEVEL": KeyValueStore._apply_level,

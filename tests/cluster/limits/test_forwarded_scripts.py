@@ -8,7 +8,6 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.errors import KVError
-from kvstore.node.scripts import forward_publish
 from kvstore.node.scripts.forward_encoding import MESSAGE_BYTES_MAX
 from kvstore.node.scripts.speculative_reads import SpeculativeRunner
 from tests.cluster.limits.servers import running_store
@@ -29,7 +28,7 @@ def store(tmp_path_factory):
 
 @pytest.mark.parametrize("padding", [0, MESSAGE_BYTES_MAX], ids=["by message", "by the log"])
 def test_message_published_by_a_script_is_not_overtaken_by_a_later_message(store, padding):
-    """The test delays the script's message until the secondary has applied the script's entry."""
+    """The test delays the primary's scheduler until the secondary has applied the script's entry."""
     primary, secondary, _ = store.nodes
     store.reset()
     scheduler, late = primary.server._service.scripts, []
@@ -41,10 +40,7 @@ def test_message_published_by_a_script_is_not_overtaken_by_a_later_message(store
         client.call("EVAL", script, "0", "x" * padding)
         client.call("PUBLISH", "news", "second")
 
-    with (
-        patch.object(forward_publish, "PUBLISHED_WAIT_S", 3600),
-        patch.object(scheduler, "_notify_clients", lambda *args: late.append(args)),
-    ):
+    with patch.object(scheduler, "_notify_clients", lambda *args: late.append(args)):
         sender = threading.Thread(target=send)
         sender.start()
         eventually(lambda: late, "the script's entry is applied at the primary")

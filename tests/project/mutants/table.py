@@ -48,14 +48,6 @@ MUTANTS: Final = (
     READS_WITHOUT_A_LEASE,
     # ---- An answer comes after its effect ----
     Mutant(
-        "restarted-node-publishes-by-old-rules",
-        "a restarted node admits PUBLISH before it has caught up",
-        "kvstore/node/execution/executor.py",
-        "self._may_lack_changes and _has_flag",
-        "False and _has_flag",
-        "tests/kvstore/node/server_commands/test_answer_after_effect.py::test_restarted_node_catches_up_before_it_publishes",
-    ),
-    Mutant(
         "script-publishes-during-pause",
         "a script that was in flight publishes during CLIENT PAUSE",
         "kvstore/node/scripts/script_batch.py",

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple, NewType
 
+from kvstore.protocol.subscription_kind import SubscriptionKind
 from kvstore.store.data.engine.local_key_state import LocalKeyState
 from kvstore.version import IDLE_TIMES_LEVEL, UNIX_EXPIRY_LEVEL
 
@@ -33,6 +34,14 @@ class KeyspaceEvent(NamedTuple):
     name: str
     database: int
     key: bytes
+
+
+class PublishedMessage(NamedTuple):
+    """A message of PUBLISH or SPUBLISH."""
+
+    kind: SubscriptionKind
+    channel: bytes
+    text: bytes
 
 
 class ExecutionContext:
@@ -71,7 +80,8 @@ class ExecutionContext:
         # COMMAND_REVISIONS_LEVEL, where all commands of a transaction share it.
         self.draws = 0, 0
         # ---- Not replicated ----
-        self.events: list[KeyspaceEvent] | None = None  # None: keyspace notifications are off
+        # The list that collects keyspace events, or None if keyspace notifications are off.
+        self.events: list[KeyspaceEvent | PublishedMessage] | None = None
         self.local = LocalKeyState()
 
     def set_cluster_settings(self, level: int, clock_offset_ms: int) -> None:

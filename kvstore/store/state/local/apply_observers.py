@@ -13,7 +13,8 @@ results and the like. The record goes only to the observers that are *subscribed
 
 Rule 3: after a rare event, the record goes to all observers, subscribed or not. Examples are a
 snapshot, a new term, and a change to a *system key* (cluster metadata, such as an ACL user). The
-hooks for the changed system keys are called first.
+hooks for the changed system keys are called first. A record with keyspace events or pub/sub messages
+goes to all observers too.
 
 Rule 4: observers are notified in the order in which they were added. When they subscribed does not
 matter.
@@ -35,7 +36,7 @@ from typing import ClassVar, NamedTuple
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.store.data.engine.dirty_rows import ModifiedKeys
-from kvstore.store.data.engine.execution_context import KeyspaceEvent
+from kvstore.store.data.engine.execution_context import KeyspaceEvent, PublishedMessage
 from raft.core.entries import Entry
 
 log = logging.getLogger(__name__)
@@ -79,9 +80,10 @@ class AppliedChanges:
         self.term = 0
         self.is_new_term = False
         self.system_keys: list[bytes] = []  # the names of the system keys that were set or deleted
-        self.events: list[KeyspaceEvent] = []
+        # The keyspace events and the published messages, in the order of the log.
+        self.events: list[KeyspaceEvent | PublishedMessage] = []
         # The value of notify-keyspace-events while the entries were applied. If it is empty, no
-        # events are collected.
+        # keyspace events are collected.
         self.event_classes = ""
         # For each entry, its log index and the position of its first event in ``events``.
         self._entry_starts: list[tuple[int, int]] = []
@@ -100,7 +102,7 @@ class AppliedChanges:
         )
 
     def track(self, entries: Iterable[Entry]) -> Iterator[Entry]:
-        """Yield ``entries``, and record where each one's keyspace events begin in ``events``.
+        """Yield ``entries``, and record where each one's events and messages begin in ``events``.
 
         The caller must apply each entry before it takes the next.
         """
@@ -108,8 +110,8 @@ class AppliedChanges:
             self._entry_starts.append((entry.index, len(self.events)))
             yield entry
 
-    def events_by_entry(self) -> Iterator[tuple[int, Sequence[KeyspaceEvent]]]:
-        """Yield each applied entry's log index, with the keyspace events that the entry caused."""
+    def events_by_entry(self) -> Iterator[tuple[int, Sequence[KeyspaceEvent | PublishedMessage]]]:
+        """Yield each applied entry's log index, with its keyspace events and messages."""
         for (index, start), (_, end) in pairwise([*self._entry_starts, (0, len(self.events))]):
             yield index, self.events[start:end]
 

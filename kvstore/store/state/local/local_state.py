@@ -93,8 +93,8 @@ class LocalState(LocalKeyState):
             # just lost its permission could still get a notification.
             self.system_key_hooks.dispatch(changes)
             notify_observers(self.observers, methodcaller("on_applied", changes))
-        elif self.subscribers:
-            notify_observers(self.subscribers, methodcaller("on_applied", changes))
+        elif observers := self.observers if changes.events else self.subscribers:
+            notify_observers(observers, methodcaller("on_applied", changes))
 
     def notify_command(self, index: int, database: int, argv: Argv, reply: Reply) -> None:
         """Notify ``write_observers`` that a command was applied, and which keys it modified."""

@@ -17,7 +17,6 @@ from kvstore.node.connections.client_threads import IDLE_S_MAX, ClientThread, Cl
 from kvstore.node.connections.connection import ClientConnection
 from kvstore.node.connections.connection_states import ConnectionState
 from kvstore.node.connections.listener import TCPServer
-from kvstore.node.feeds.feeds import Feeds
 from kvstore.node.overload.thread_starter import ThreadStarter
 from kvstore.node.service.proposals import CATCH_UP_TIMEOUT_S
 from kvstore.protocol.resp import ReplyParser, encode_request
@@ -384,26 +383,6 @@ def test_messages_published_in_one_pipeline_are_sent_to_a_subscriber_together(
     assert ask(sock, "PUBLISH a 1", "PUBLISH b 2", "PUBLISH a 3") == [1, 1, 1]
     assert push.call_count == 1
     subscriber.expect("*3 $7 message $1 a $1 1 *3 $7 message $1 b $1 2 *3 $7 message $1 a $1 3")
-
-
-def test_pubsub_messages_are_buffered_briefly_when_sending_is_slow(
-    server: TCPServer,
-) -> None:
-    """Only a slow flush of several messages delays the next flush."""
-    now_s = [0.0]
-    node = Mock(boot_id="b", clock=Clock(lambda: now_s[0]))
-    node.peers.flush.side_effect = lambda: now_s.append(now_s.pop() + 0.002)
-    feeds = Feeds(node, server.service.machine, Mock(), 0)
-
-    flushed = []
-    for count in (1, 2, 1):
-        for _ in range(count):
-            feeds.publish([b"PUBLISH", b"c", b"m"], defer=True)
-        feeds.step.run()
-        flushed.append(not feeds.has_deferred_messages)
-
-    assert flushed == [True, True, False]
-    feeds.step.timer.reschedule.assert_called_once_with(pytest.approx(now_s[0] + 0.002))
 
 
 def test_event_loop_accepts_new_connections_if_a_spare_thread_is_available(

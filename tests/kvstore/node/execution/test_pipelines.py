@@ -30,10 +30,10 @@ from kvstore.node.execution.executor import Executor
 from kvstore.node.execution.request import Request
 from kvstore.node.execution.retrying_runner import PRIMARY_WAIT_S
 from kvstore.node.execution.routing import choose_route
-from kvstore.node.feeds.pubsub import SubscriptionKind
 from kvstore.node.service.service import Service
 from kvstore.protocol.replies import join_encoded
 from kvstore.protocol.resp import encode_request
+from kvstore.protocol.subscription_kind import SubscriptionKind
 from kvstore.store.commands import dispatch, registry
 from kvstore.store.data.engine.value_types import Value
 from kvstore.store.state.entry_payload import decode_payload

@@ -13,7 +13,7 @@ from kvstore.node.feeds.message_backlog import (
     MessageBacklog,
     has_reached,
 )
-from kvstore.node.feeds.pubsub import SubscriptionKind
+from kvstore.protocol.subscription_kind import SubscriptionKind
 
 
 def message(source: bytes, number: int):

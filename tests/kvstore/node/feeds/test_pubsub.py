@@ -10,8 +10,9 @@ import pytest
 
 from kvstore.errors import TooLargeError
 from kvstore.node.connections.listener import TCPServer
-from kvstore.node.feeds.pubsub import PubSub, SubscriptionKind
+from kvstore.node.feeds.pubsub import PubSub
 from kvstore.protocol.keyless_command_checks import CHANNEL_BYTES_MAX
+from kvstore.protocol.subscription_kind import SubscriptionKind
 from tests.support.in_process.prompt_node import PromptNode, RawClient, client_of
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, LineConnection
 

@@ -14,12 +14,11 @@ from kvstore.errors import KVError, NoSpaceError
 from kvstore.node.access.users import default_user
 from kvstore.node.scripts import forwarded
 from kvstore.node.scripts.forward_encoding import (
+    HAS_PUBLISHED,
     MESSAGE_BYTES_MAX,
-    PUBLISHED_MESSAGE,
     WAIT_S_MAX,
     result_commands,
 )
-from kvstore.node.scripts.forward_publish import PUBLISHED_WAIT_S
 from kvstore.node.scripts.forwarded import ScriptForwarder
 from kvstore.node.scripts.script_cache import ScriptCache, sha_of
 from kvstore.node.scripts.script_request import ScriptRequest
@@ -28,8 +27,8 @@ from kvstore.store.state.entry_payload import (
     NO_ENVELOPE,
     decode_argvs,
     decode_payload,
-    encode_argvs,
 )
+from kvstore.store.state.forwarded_script_entries import encode_script_reply
 from kvstore.store.state.local.apply_observers import AppliedChanges
 from kvstore.store.state.store import KeyValueStore
 from kvstore.store.state.transactions import encode_exec
@@ -141,40 +140,12 @@ def test_secondary_gets_the_reply_of_a_writing_script_from_the_raft_log(
     assert not (secondary.logged or primary.messages)
 
 
-def publishing_entry_of(request):
-    return result_commands(request, ONE, INCR, (), has_other_effects=True, awaits_messages=True)
-
-
-def published(index):
-    return encode_argvs(0, [[PUBLISHED_MESSAGE, b"%d" % index]])
-
-
-@pytest.mark.parametrize("then", ["published", "new term", "timeout"])
-def test_secondary_delivers_what_a_script_published_before_replying_to_the_caller(
-    secondary, running, then
+def test_secondary_ignores_the_flag_with_which_an_older_primary_reports_messages(
+    secondary, running
 ):
-    secondary.apply()
-    secondary.apply(publishing_entry_of(running))
-    index = secondary.store.applied_index
-    secondary.receive(published(index - 1))
-    secondary.wait(PUBLISHED_WAIT_S / 2)
-    assert secondary.outcomes == []
+    reply = encode_script_reply(running.name, [b":1\r\n", HAS_PUBLISHED], b"", has_written=False)
 
-    if then == "published":
-        secondary.receive(published(index))
-    elif then == "new term":
-        secondary.apply(term=2)
-    else:
-        secondary.wait(PUBLISHED_WAIT_S)
-
-    assert secondary.outcomes == [ONE]
-
-
-def test_secondary_replies_at_once_if_all_that_the_script_published_has_arrived(secondary, running):
-    secondary.apply()
-    secondary.receive(published(secondary.store.applied_index + 1))
-
-    secondary.apply(publishing_entry_of(running))
+    secondary.apply([(NO_ENVELOPE, reply)])
 
     assert secondary.outcomes == [ONE]
 
