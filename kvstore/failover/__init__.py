@@ -40,5 +40,6 @@ In reading order:
 - ``connection.py`` searches for the next node. ``handshakes.py`` limits how many connections do so
   at once, and ``outage.py`` counts the failures and the time of that search.
 - ``tickets.py`` lets a subscriber continue after its node's planned stop.
+- ``blocking.py`` runs the coroutines and the detector for the drivers with blocking I/O.
 - ``tls_sessions.py`` lets both drivers resume TLS sessions.
 """

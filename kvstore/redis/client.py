@@ -15,12 +15,12 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from kvstore.failover.blocking import complete
 from kvstore.failover.clock import now_s
 from kvstore.failover.commands import Request
 from kvstore.failover.link import TIMEOUT_MIN_S
 from kvstore.failover.outage import Deadline
 from kvstore.failover.session import PENDING
-from kvstore.redis.blocking import complete
 from kvstore.redis.connection import RedisPyConnection
 from kvstore.redis.interruptions import raise_if_swallowed, raise_interruption
 from kvstore.redis.options import ConnectionClasses, with_hostname_check

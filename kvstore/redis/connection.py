@@ -29,6 +29,7 @@ from typing import Any, ClassVar, Final
 import redis
 from redis import exceptions
 
+from kvstore.failover.blocking import address_count
 from kvstore.failover.clock import now_s, ran_late
 from kvstore.failover.commands import REPEATABLE, STREAMING, Request, unpack
 from kvstore.failover.connection import FailoverConnection
@@ -68,7 +69,7 @@ from kvstore.redis.options import (
     login_options,
 )
 from kvstore.redis.pops import CallerPop, is_in_blocking_call, keep_popped, requeue
-from kvstore.redis.prober import ThreadProber, address_count
+from kvstore.redis.prober import RedisPyProber
 from kvstore.redis.requests import PackedRequests, command_name
 from kvstore.settings.endpoints import DEFAULT_PORT
 
@@ -137,7 +138,7 @@ class RedisPyConnection(FailoverConnection):
         self._callbacks: list[Any] = []
         options = {name: value for name, value in options.items() if name not in OWN_OPTIONS}
         make_probe = partial(self._probe_class, **login, protocol=2)
-        self._prober = ThreadProber(make_probe, failover)
+        self._prober = RedisPyProber(make_probe, failover)
         super().__init__(cluster, session, failover, host=host, port=port, **options)
         self._plain_timeouts_s = self.socket_timeout, self.socket_connect_timeout
         self._first_wait_s = min(failover.first_wait_s, self._reply_timeout_s or math.inf)
@@ -662,7 +663,7 @@ class RedisPyConnection(FailoverConnection):
     def _failure_of(self, error: BaseException) -> LinkError | None:
         return failure_of(error)
 
-    def _io_prober(self) -> ThreadProber:
+    def _io_prober(self) -> RedisPyProber:
         return self._prober
 
     def _io_caller(self) -> object:

@@ -17,10 +17,10 @@ from typing import Any, Final
 import redis
 import redis.asyncio
 
+from kvstore.failover.blocking import complete
 from kvstore.failover.discovery import NODES, REFRESH_INTERVAL_S, DiscoveringCluster, Refresher
 from kvstore.failover.nodes import KnownCluster, KnownNode
 from kvstore.failover.session import HELLO
-from kvstore.redis.blocking import complete
 from kvstore.redis.failures import failure_of
 from kvstore.redis.options import comparable, failover_options, login_options
 from kvstore.redis.tls import SharingConnection

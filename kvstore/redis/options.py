@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from redis.credentials import CredentialProvider
 
+from kvstore.failover.blocking import SILENCE_TIMEOUT_S
 from kvstore.failover.link import FailoverOptions
 from kvstore.failover.nodes import parse_nodes, split_url
 from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
@@ -24,7 +25,6 @@ OWN_OPTIONS: Final[tuple[str, ...]] = (
     "failover_timeout",
     "keep_watches",
 )
-SILENCE_TIMEOUT_S: Final = 1.0
 # For these options, this package's defaults replace those of ``redis.Redis``. Unless the caller has
 # passed the option, redis-py's value is removed from the pool's arguments.
 _ONLY_IF_GIVEN: Final = ("socket_timeout", "socket_connect_timeout", "ssl_check_hostname")

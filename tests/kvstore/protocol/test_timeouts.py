@@ -37,7 +37,7 @@ ORDERS = {
         " < protocol.timeouts.FAILOVER_TIMEOUT_S"
     ),
     "the library would give up before it leaves a silent node": (
-        "failover.delays.SILENCE_S_MIN < redis.options.SILENCE_TIMEOUT_S"
+        "failover.delays.SILENCE_S_MIN < failover.blocking.SILENCE_TIMEOUT_S"
         " < protocol.timeouts.FAILOVER_TIMEOUT_S"
     ),
     "a client would give up behind a stuck handshake, or before it retries a silent node": (
