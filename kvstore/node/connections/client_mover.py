@@ -9,7 +9,7 @@ until the node stops. Connections for liveness checks, MONITOR or FOLLOW always 
 Rule 2: the node answers what a connection has sent, and then closes it. To the client this looks
 like a failure, not like CLIENT KILL. The node keeps running until those replies are out, because
 clients check over a separate connection that it is alive. A client that finds the node dead stops
-waiting for replies, and might send a PUBLISH twice.
+waiting for replies, and might send an administrative command twice.
 
 Rule 3: a subscriber is not closed, because that could destroy messages still on their way to it. It
 gets a *ticket*, with which it continues at another node (``kvstore/node/feeds/handover.py``).

@@ -96,7 +96,7 @@ class ServerCron:
         # Clear the event before the checks below, so that a wake-up during them is not lost.
         self._resumed.clear()
         # Sleep for long only if both Raft and the clients are idle. Raft does not see all client
-        # activity, such as PUBLISH, so also compare the traffic counters.
+        # activity, such as PING, so also compare the traffic counters.
         before, self._received = self._received, service.statistics.traffic.received.totals()
         is_idle = service.node.internal.is_idle and before == self._received
         if not is_idle or service.needs_cron or self._listen_queues.needs_cron:

@@ -243,7 +243,7 @@ class TCPServer(LimitedTCPServer):
         if self.service.serves_as_secondary:
             return client.is_served_by_any_node or client.watcher is not None
         # Health probes stay open. Otherwise their client would take this node for dead, leave
-        # before its last replies have arrived, and repeat a PUBLISH.
+        # before its last replies have arrived, and repeat an administrative command.
         return client.is_probing
 
     # ---- Thread accept-clients, or the event loop in its place ----

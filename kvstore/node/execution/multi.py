@@ -129,7 +129,7 @@ class TransactionHandler:
             assert not isinstance(item, KVError)
             refusal = self._check_queueable(spec)
             if refusal is None and not queue.is_aborted:
-                refusal = queue.code_changes.check(spec, item)
+                refusal = queue.deferred_changes.check(spec, item)
         if refusal is None:
             assert not isinstance(item, KVError)
             try:

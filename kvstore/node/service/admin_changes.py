@@ -1,22 +1,22 @@
 """``AdminChanges``: puts an administrative change into effect at all nodes before it is answered.
 
 Users, pauses, settings and the like are replicated through the log, and each node applies an entry
-a little later than the primary. That can't affect writes and linearizable reads, which are ordered
-by the log. But a node decides some things from its own state, such as who may publish, who gets a
-message, and who may read stale data. So a command that has made such a change calls ``announce``
-before it replies:
+a little later than the primary. That can't affect writes, messages and linearizable reads, which are
+ordered by the log. But a node decides some things from its own state, such as who may log in,
+subscribe or read stale data. So a command that has made such a change calls ``announce`` before it
+replies:
 
 1. It sends every node a *notice* with the log index of the change. A node is *behind* from the
    arrival of the notice until it has applied that index. Each node passes the notice on, so that it
-   precedes the node's later pub/sub messages on every link.
+   also reaches a node whose link to the sender is broken.
 2. It sends a cluster query, which a node answers once it is no longer behind.
 
 Rule 1: the command never waits long. A node that is behind answers after APPLY_WAIT_S anyway. A
 silent node is waited for once, as by any cluster query.
 
 Rule 2: a node that is behind does not act on its outdated state. Its clients' commands first wait
-for it to catch up (``RequestRunner.catch_up_before``), and it holds back the pub/sub messages of
-other nodes. This covers a node that lags, and one that finds the notice when it wakes from a hang.
+for it to catch up (``RequestRunner.catch_up_before``). This covers a node that lags, and one that
+finds the notice when it wakes from a hang.
 
 A node that is cut off from all others gets no notice: see docs/adr/0027.
 """
@@ -26,8 +26,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable
-from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from kvstore.node.persistence.state_machine import StoreMachine
 from kvstore.node.service.barriers import Barrier
@@ -41,20 +40,9 @@ from raft.node import RaftNode
 CHANGE_MESSAGE: Final = b"CHANGED"  # the app message type of a notice
 # How long a node that is behind delays its answer. This must be shorter than a query's timeout.
 APPLY_WAIT_S: Final = 0.5
-# The most bytes of pub/sub messages that a node holds back. Each message counts with an overhead.
-HELD_MESSAGES_BYTES_MAX: Final = 16 << 20
-_MESSAGE_OVERHEAD_BYTES: Final = 300
 # The system keys whose changes are announced. Scripts of SCRIPT LOAD are not among them, because a
 # node that lacks a script forwards EVALSHA to the primary.
 _ANNOUNCED_KEYS: Final = USER, PAUSE_KEY, MIGRATION_KEY, SETTINGS, LIBRARIES, SCRIPTS_FLUSHED
-
-
-class _HeldMessage(NamedTuple):
-    """A peer's pub/sub message that arrived while this node was behind."""
-
-    log_index: int  # The message waits until this index is applied.
-    size_bytes: int
-    handle: Callable[[], object]
 
 
 class AdminChanges:
@@ -67,19 +55,12 @@ class AdminChanges:
         barrier: Barrier,
         *,
         query_peers: Callable[[], object],
-        disconnect_listeners: Callable[[], None],
-        hold_s_max: float,
     ) -> None:
         """``barrier`` makes this node catch up, and ``query_peers`` runs ``wait_until_applied``
         on all other nodes.
-
-        Messages are held back for at most ``hold_s_max``. ``disconnect_listeners`` is called before
-        they are released on a node that is still behind.
         """
         self._node, self._machine, self._barrier = node, machine, barrier
         self._query_peers = query_peers
-        self._disconnect_listeners = disconnect_listeners
-        self._hold_s_max = hold_s_max
         # An index at or after the last change that this node has applied, and the last such index
         # that it has announced.
         self._changed_index, self._announced_index = machine.store.applied_index, 0
@@ -91,8 +72,6 @@ class AdminChanges:
         # The notices that this node has yet to apply, as (log index, time of arrival).
         self._notices: deque[tuple[int, float]] = deque()
         self._behind_since_s = 0.0  # when the oldest of them arrived
-        self._held: deque[_HeldMessage] = deque()
-        self._held_bytes = 0
         machine.local.system_key_hooks.add(self._record_change, *_ANNOUNCED_KEYS)
 
     def _record_change(self) -> None:
@@ -148,38 +127,14 @@ class AdminChanges:
         # The barrier also makes the primary send the entry and its commit without the usual delay.
         self._barrier.start(lambda _: self._node.call_soon(self._update))
 
-    def handle_when_current(self, handler: Callable[..., object], *args: bytes) -> None:
-        """Pass a peer's pub/sub message to ``handler``, but only once this node is not behind."""
-        if not self.is_behind:
-            handler(*args)
-            return
-        size_bytes = _MESSAGE_OVERHEAD_BYTES + sum(map(len, args))
-        self._held.append(_HeldMessage(self._notices[-1][0], size_bytes, partial(handler, *args)))
-        self._held_bytes += size_bytes
-        if self._held_bytes > HELD_MESSAGES_BYTES_MAX:
-            self._update()
-
     def _update(self) -> None:
-        """Forget the notices that are applied, and release the held messages that are due."""
+        """Forget the notices that are applied."""
         notices, applied_index = self._notices, self._machine.notified_index
         while notices and notices[0][0] <= applied_index:
             notices.popleft()
-        self._release_messages(applied_index)
         if not notices:
             self.is_behind = False
             self._is_current.set()
             return
         self._behind_since_s, self.is_behind = notices[0][1], True
         self._is_current.clear()
-        is_overdue = self._node.clock.now_s() > self._behind_since_s + self._hold_s_max
-        if self._held and (is_overdue or self._held_bytes > HELD_MESSAGES_BYTES_MAX):
-            # This node can't tell which subscribers may still get the messages.
-            self._disconnect_listeners()
-            self._release_messages(notices[-1][0])
-
-    def _release_messages(self, index: int) -> None:
-        """Handle the held messages that wait for log entries up to ``index``."""
-        while self._held and self._held[0].log_index <= index:
-            message = self._held.popleft()
-            self._held_bytes -= message.size_bytes
-            message.handle()

@@ -264,8 +264,6 @@ class Service:
             self.machine,
             self.proposer.brief_barrier,
             query_peers=partial(self.cluster_queries.query_all, _APPLIED_QUERY, own=()),
-            disconnect_listeners=partial(self.disconnect_waiting_clients, is_sure=False),
-            hold_s_max=self.settings.election_timeout_max_s,
         )
         # WAITAOF needs to know which members sync their logs. For each member id, this holds the
         # boot id of its process, and whether that process syncs.
@@ -284,7 +282,7 @@ class Service:
 
     def _collect_message_handlers(self) -> dict[bytes, Callable[..., object]]:
         """The handlers of app messages from peers, by message type."""
-        when_current, feeds = self.admin_changes.handle_when_current, self.feeds
+        feeds = self.feeds
         return {
             KEY_ACCESS_MESSAGE: self.access_gossip.on_message,
             ROUTING_MESSAGE: self.routing.on_message,
@@ -295,16 +293,12 @@ class Service:
             _COMPACTING: self.machine.compactions.on_notice,
             STOPPING_MESSAGE: self.stopping_nodes.on_message,
             CHANGE_MESSAGE: self.admin_changes.on_notice,
-            # A marker must keep its position among the pub/sub messages.
-            MARKER_MESSAGE: partial(when_current, feeds.handover.on_marker),
+            MARKER_MESSAGE: feeds.handover.on_marker,
             QUERY_MESSAGE: self.cluster_queries.on_query,
             ANSWER_MESSAGE: self.cluster_queries.on_answer,
             **self.forwarded_scripts.message_handlers,
             **feeds.tracking.redirects.message_handlers,
-            **{
-                kind.value: partial(when_current, partial(feeds.on_peer_message, kind))
-                for kind in SubscriptionKind
-            },
+            **{kind.value: partial(feeds.on_peer_message, kind) for kind in SubscriptionKind},
         }
 
     def _node_number(self) -> int | None:

@@ -803,6 +803,8 @@ class KeyValueStore:
 
         The state does not change, and neither does the revision.
         """
+        # The message is now in the log, so have it erased there like a deleted value.
+        keys.dirty.has_deleted = True
         kind = get_channel_kind(argv)
         self.local.changes.events.append(PublishedMessage(kind, argv[1], argv[2]))
         return self.count_subscribers(kind, argv[1])
@@ -1023,7 +1025,7 @@ class KeyValueStore:
         return self._flush
 
     def take_has_deleted(self) -> bool:
-        """Whether a client's key was deleted or overwritten since the last call."""
+        """Whether a key was deleted or overwritten, or a message published, since the last call."""
         has_deleted = any(keys.dirty.has_deleted for keys in self.databases)
         for keys in self.databases:
             keys.dirty.has_deleted = False

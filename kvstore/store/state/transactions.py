@@ -86,23 +86,31 @@ class QueuedCommand(NamedTuple):
         return self.envelope, self.argv
 
 
-class CodeChanges:
-    """The changes of functions and scripts that a transaction has queued so far.
+class DeferredChanges:
+    """The changes of functions, scripts and users that a transaction has queued so far.
 
     EXEC runs FCALL and EVALSHA first, and commands such as FUNCTION LOAD after them. A call that is
-    queued after such a change would therefore run the code from before it, and is refused.
+    queued after such a change would therefore run the code from before it, and is refused. Likewise,
+    a message would reach the subscribers whose permission the transaction has revoked.
     """
 
     def __init__(self) -> None:
-        self._changes_functions = False
+        self._changes_functions = self._changes_users = False
         # The SHA-1 of each script that was sent after the last SCRIPT FLUSH; None without a flush.
         self._since_flush: set[bytes] | None = None
 
     def check(self, spec: CommandSpec, argv: Argv) -> BadRequestError | None:
         """Record a command that is about to be queued. Returns an error if it must be refused."""
+        if self._changes_users and "publishes" in spec.flags:
+            return BadRequestError(
+                f"{spec.name} can't follow a change of the users in the same transaction: "
+                "send the ACL command before MULTI"
+            )
         if "script" not in spec.flags and not spec.subcommands:
             return None
         match spec.name:
+            case "ACL":
+                self._changes_users |= argv[1].upper() in (b"SETUSER", b"DELUSER", b"LOAD")
             case "FUNCTION":
                 self._changes_functions |= has_write_subcommand(spec, argv)
             case "FCALL" | "FCALL_RO" if self._changes_functions:
@@ -135,7 +143,7 @@ class CommandQueue:
         self._database = database  # the database in which the next queued command will run
         self._check = check
         self.size_bytes = self.arguments_count = 0
-        self.code_changes = CodeChanges()
+        self.deferred_changes = DeferredChanges()
 
     def abort(self) -> None:
         """Make EXEC fail, and free the queued commands."""

@@ -98,6 +98,12 @@ DIFFERENCES: Final = (
         "allow-oom is about memory: it does not lift the disk's alarm for a script's first write",
     ),
     Difference(
+        (DISK_LOW,),
+        ("S?PUBLISH .*", f"(MULTI|MULTI EVAL EVAL|MULTI command EVAL): delete, publish{_QUEUED}"),
+        REFUSED,
+        "a message takes space in the log; only a script that has deleted something may send one",
+    ),
+    Difference(
         (DISK_FULL,),
         (
             "ACL (SET|DEL)USER .*",

@@ -37,8 +37,8 @@ from tests.support.sampling import each_value, sample
 
 # These commands reply with a file, and a node delays repeated full syncs by up to a minute.
 WITHOUT_ROW = {"BACKUP", "PSYNC", "SYNC"}
-# Write commands whose rows change no key: session commands, and forms without the writing option.
-CHANGES_NO_KEY = re.compile(r"(SESSION|ONCE) .*|.* (HELP|GET u8 0|ALPHA|KM)")
+# Write commands whose rows change no key: session commands, messages, and forms without the writing option.
+CHANGES_NO_KEY = re.compile(r"(SESSION|ONCE|S?PUBLISH) .*|.* (HELP|GET u8 0|ALPHA|KM)")
 # Reads and writes whose rows end in an error even without a limit.
 FAILS_ANYWAY = re.compile(r"OBJECT FREQ .*|SESSION DO .*|ONCE (FROM|BATCH|RESUME) .*")
 PARTS = 4  # Each column's rows are split into this many parts, of which CI runs one.

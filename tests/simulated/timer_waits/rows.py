@@ -180,8 +180,6 @@ class WaitForAll(WaitForMajority):
 
 
 class Publish(Row):
-    cost = NO_COMMIT
-
     def finish(self) -> None:
         assert self.client.call("PUBLISH", self.key, "message") == 0
 
@@ -278,7 +276,7 @@ class WakeUp(Row):
 
 
 class Subscriber(WakeUp):
-    waits, write, cost = "SUBSCRIBE KEY", "PUBLISH KEY message", NO_COMMIT
+    waits, write = "SUBSCRIBE KEY", "PUBLISH KEY message"
 
 
 class KeyspaceEvent(WakeUp):

@@ -230,7 +230,7 @@ class FakeCluster:
                 self.done[command] += 1
             return reply
         self.done[command] += 1
-        if "read" not in flags:  # PUBLISH and EVAL are only counted
+        if "read" not in flags:  # EVAL is only counted
             return 0
         try:
             return read_one(self.store, argv, _now_ms())

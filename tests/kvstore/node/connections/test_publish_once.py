@@ -1,4 +1,4 @@
-"""A node avoids making a failover client send the same PUBLISH twice."""
+"""A node avoids making a failover client send the same command twice."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.proof
 
 
 @simulated
-def test_publish_that_waits_for_a_primary_is_dropped_only_if_a_failover_client_leaves() -> None:
+def test_publish_that_waits_for_a_primary_is_dropped_if_its_client_leaves() -> None:
     cluster = Cluster.found()
     primary, (node, other) = cluster.primary(), cluster.secondaries()
     subscriber = other.connect()
@@ -29,13 +29,10 @@ def test_publish_that_waits_for_a_primary_is_dropped_only_if_a_failover_client_l
             impatient.send("PUBLISH", "news", "given up")
             time.sleep(0.05)
             patient.send("PUBLISH", "news", "awaited")
-        with node.connect() as plain:
-            plain.send("PUBLISH", "news", "sent and closed")
-            time.sleep(0.01)
     primary.call("SET", "key", "so that the node hears from its primary")
 
-    assert patient.read() == 0
-    assert {subscriber.read()[2], subscriber.read()[2]} == {b"awaited", b"sent and closed"}
+    assert patient.read() == 1
+    assert subscriber.read()[2] == b"awaited"
     patient.call("PUBLISH", "news", "last")
     assert subscriber.read()[2] == b"last"
 

@@ -246,24 +246,6 @@ def test_rate_limited_login_does_not_block_the_event_loop(
     assert len(wakeups) == 1
 
 
-def test_publish_command_waits_for_a_primary_without_blocking_the_event_loop(
-    sock: socket.socket, node: PromptNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    waiters: list[str] = []
-
-    def wait_for_leader(timeout_s: float) -> Mock:
-        waiters.append(threading.current_thread().name)
-        node.has_leader = True
-        return Mock()
-
-    node.has_leader = False
-    monkeypatch.setattr(node, "check_leading", Mock(side_effect=NoLeaderError))
-    monkeypatch.setattr(node, "wait_for_leader", wait_for_leader)
-
-    assert ask(sock, "PUBLISH c m") == [0]
-    assert waiters == ["client-1"]
-
-
 @pytest.mark.parametrize(
     "error", [NoLeaderError(), NotLeaderError(Member("n", "node2", "h", 1, 2, voter=True))]
 )

@@ -7,7 +7,7 @@ import redis
 
 from kvstore.node.scripts.script_cache import sha_of
 from kvstore.store.commands.registry import lookup
-from kvstore.store.state.transactions import CodeChanges
+from kvstore.store.state.transactions import DeferredChanges
 from tests.support.in_process.prompt_node import client_of
 
 SHA = sha_of(b"code").decode()
@@ -44,6 +44,6 @@ def test_transaction_that_would_call_outdated_code_is_aborted(server, change, ca
     ],
 )
 def test_calls_that_no_queued_change_concerns_are_accepted(lines):
-    changes = CodeChanges()
+    changes = DeferredChanges()
     for argv in (line.encode().split() for line in lines.split(";")):
         assert changes.check(lookup(argv), argv) is None

@@ -66,7 +66,10 @@ def marks_in(data: bytes) -> set[bytes]:
 
 @pytest.mark.parametrize(
     "command",
-    ["DEL s", "SET s 2", "INCR s", "HDEL h a", "HSET large 1 x", "FLUSHDB", "SET new 1 PXAT 1"],
+    [
+        *("DEL s", "SET s 2", "INCR s", "HDEL h a", "HSET large 1 x", "FLUSHDB"),
+        *("SET new 1 PXAT 1", "PUBLISH news secret"),
+    ],
 )
 def test_every_way_to_lose_a_value_counts_as_a_deletion(machine: StoreMachine, command: str):
     write_lines(machine.store, "SET s 1", "HSET h a 1 b 2", "IN 1 FLUSHDB")

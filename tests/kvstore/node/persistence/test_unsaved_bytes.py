@@ -76,7 +76,8 @@ def test_predicted_size_of_the_next_save_is_exact_for_every_write_command():
                 assert_is_exact(store, command)
     writes = {name for name, spec in registry.COMMANDS.items() if "write" in spec.flags}
 
-    assert writes - changing == {"ONCE", "SESSION"}  # these two wrap other commands
+    # ONCE and SESSION wrap other commands, and messages change no key.
+    assert writes - changing == {"ONCE", "SESSION", "PUBLISH", "SPUBLISH"}
 
 
 @pytest.mark.slow

@@ -150,14 +150,13 @@ def test_grant_and_revocation_hold_for_an_open_connection_at_a_secondary(site: S
 
 @simulated
 def test_message_behind_a_revocation_in_one_request_misses_the_subscriber(site: Site) -> None:
-    admin = site.primary.connect()
-    for commands in ([NO_CHANNELS, PUBLISH], [("MULTI",), NO_CHANNELS, PUBLISH, ("EXEC",)]):
-        subscriber = site.subscribe(site.far)
+    admin, subscriber = site.primary.connect(), site.subscribe(site.far)
 
-        admin.pipeline(commands)
+    *_, queued, executed = admin.pipeline([("MULTI",), NO_CHANNELS, PUBLISH, ("EXEC",)])
+    admin.pipeline([NO_CHANNELS, PUBLISH])
 
-        assert_is_closed(subscriber)
-        assert admin.call("ACL", "SETUSER", "u", "&*") == "OK"
+    assert (code_of(queued), code_of(executed)) == ("ERR", "EXECABORT")
+    assert_is_closed(subscriber)
 
 
 @simulated
@@ -302,28 +301,15 @@ def test_lagging_node_holds_commands_and_messages_until_it_has_the_change(site: 
 
 @simulated
 def test_node_hears_of_a_change_from_any_node_that_it_reaches(site: Site) -> None:
-    subscriber = site.subscribe(site.far)
+    reader = site.log_in(site.far)
+    reader.call("READONLY")
 
     with site.lagging(for_s=0.0):
-        site.primary.call(*NO_CHANNELS)
-        site.near.call(*PUBLISH)
+        site.primary.call("ACL", "SETUSER", "u", "resetkeys")
+        reader.send("GET", "k")
         time.sleep(0.1)
 
-    assert_is_closed(subscriber)
-
-
-@simulated
-def test_node_that_can_hold_no_more_messages_disconnects_its_subscribers(site: Site) -> None:
-    admin, subscriber = site.near.connect(), site.subscribe(site.far)
-
-    with site.lagging(for_s=0.0):
-        admin.call(*NO_CHANNELS)
-        for _ in range(17):
-            admin.call("PUBLISH", "news", bytes(1 << 20))
-            time.sleep(0.05)
-
-        subscriber.sock.settimeout(1.0)
-        assert_is_closed(subscriber)
+    assert code_of(reader.read()) == "NOPERM"
 
 
 # ---- CLIENT KILL and UNBLOCK ----

@@ -77,8 +77,6 @@ def _needs(reader, now_s: float) -> Iterator[tuple]:
             yield part, due_s, part.step.timer
     if (acks := service.pop_acks)._acked or acks._lost or acks._sent:
         yield acks, min(acks._acks_due_s, now_s + pop_acks.POLL_S), acks.step.timer, acks._retry
-    if (feeds := service.feeds)._deferred_count or feeds._after_flush:
-        yield feeds, feeds._next_flush_s, feeds.step.timer
     if (queue := service.fair_queue)._waiting and queue._expiry.when_s == math.inf:
         yield queue, now_s + queue.quantum_s, queue._expiry
     if (handshakes := reader.handshakes)._new or handshakes._begun:
