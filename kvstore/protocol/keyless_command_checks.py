@@ -116,7 +116,7 @@ def check_once(arities: Mapping[bytes, int], argv: Argv) -> None:
     arity = arities.get(subcommand)
     if arity is None:
         raise BadRequestError(f"unknown subcommand '{printable(argv[1])}'. Try HELP ONCE.")
-    is_unpaired = subcommand == b"FENCE" and len(argv) % 2 == 1
+    is_unpaired = (subcommand, len(argv) % 2) in ((b"FENCE", 1), (b"RESUBSCRIBE", 0))
     if is_unpaired or not matches_arity(arity, argv):
         raise wrong_arity(f"once|{subcommand.decode()}")
     numbers = argv[2:] if subcommand in (b"ACK", b"NACK", b"FENCE") else ()

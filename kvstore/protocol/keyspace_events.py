@@ -54,13 +54,6 @@ def format_event_classes(classes: str) -> str:
     return classes.replace(_ALL, "A")
 
 
-def channel_prefixes(classes: str) -> list[bytes]:
-    """Return the prefixes of the channels that get events under this notify-keyspace-events value."""
-    prefixes = {"K": b"__keyspace@", "E": b"__keyevent@"}
-    has_events = not set(classes) <= prefixes.keys()
-    return [prefix for letter, prefix in prefixes.items() if has_events and letter in classes]
-
-
 def event_messages(
     events: Iterable[tuple[str, int, bytes]], classes: str
 ) -> Iterator[tuple[bytes, bytes]]:

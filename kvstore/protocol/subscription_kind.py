@@ -15,6 +15,9 @@ class SubscriptionKind(Enum):
     SHARD = b"s"
 
 
+Subscription = tuple[SubscriptionKind, bytes]  # (kind, channel or pattern)
+
+
 def get_channel_kind(argv: Argv) -> SubscriptionKind:
     """Return the kind of channel to which a PUBLISH or SPUBLISH sends its message."""
     return SubscriptionKind.SHARD if argv[0].upper() == b"SPUBLISH" else SubscriptionKind.CHANNEL

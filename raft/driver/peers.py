@@ -73,27 +73,21 @@ class Peers:
             dial = self._links.ensure_link(peer)
         dial()
 
-    def broadcast(self, data: bytes, *, level: int = 0, defer: bool = False) -> None:
+    def broadcast(self, data: bytes, *, level: int = 0) -> None:
         """Send ``data`` to the application on every connected node, except a witness.
 
         ``level`` is the lowest application version (``PeerVersion.level``) that understands the
         message. Nodes of a lower level are skipped.
 
-        Messages keep their order, but may be lost. With ``defer``, the message may stay queued
-        until ``flush``. This method does not take the node's lock, so the caller may hold it.
+        Messages keep their order, but may be lost. This method does not take the node's lock, so
+        the caller may hold it.
         """
         me, term = self._me, self._core.term
         witness_id = self._core.membership.witness_id
         for member_id, link in list(self._links.items()):
             if link.peer_version.level >= level and member_id != witness_id:
                 link.put_app_message(AppMessage(me, member_id, term, data))
-                if not defer:
-                    link.send()
-
-    def flush(self) -> None:
-        """Send the messages that ``broadcast(defer=True)`` has queued, with few system calls."""
-        for link in list(self._links.values()):
-            link.send()
+                link.send()
 
     @property
     def message_gaps(self) -> Mapping[MemberId, int]:

@@ -139,6 +139,7 @@ class Client:
         self.watched = WatchedKeys()
         # Set once the client has asked for safe retries, with ONCE HELLO.
         self.session_mode: BatchSessionMode | None = None
+        self.wants_positions = False  # Set by ONCE POSITIONS, for a subscriber that can resume.
         self.state = OPEN
         self.is_killed = False  # set by another client's CLIENT KILL
         self.command_state = ON_THREAD
@@ -385,11 +386,17 @@ class Client:
             others.append([b"SYNC"])
         if self.watcher is not None:
             others.append([b"FOLLOW", *self.watcher.patterns])
-        return others + self.service.feeds.pubsub.subscription_commands(self)
+        names: dict[SubscriptionKind, list[bytes]] = {}
+        for kind, name in self.service.feeds.subscribers.list_subscriptions(self):
+            names.setdefault(kind, []).append(name)
+        return others + [[kind.value.upper() + b"SUBSCRIBE", *names[kind]] for kind in names]
 
-    def cancel_push_feeds(self) -> None:
-        """Cancel all subscriptions, MONITOR, tracking and FOLLOW."""
-        self.service.feeds.pubsub.remove_subscriber(self)
+    def cancel_push_feeds(self, *, may_resume: bool = False) -> None:
+        """Cancel all subscriptions, MONITOR, tracking and FOLLOW.
+
+        ``may_resume`` says that the subscriber might continue on another connection.
+        """
+        self.service.feeds.subscribers.remove(self, may_resume=may_resume)
         self.service.feeds.monitors.discard(self)
         self.service.feeds.tracking.stop(self)
         if self.watcher is not None:

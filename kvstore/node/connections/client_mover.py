@@ -12,11 +12,11 @@ clients check over a separate connection that it is alive. A client that finds t
 waiting for replies, and might send an administrative command twice.
 
 Rule 3: a subscriber is not closed, because that could destroy messages still on their way to it. It
-gets a *ticket*, with which it continues at another node (``kvstore/node/feeds/handover.py``).
+is told to continue at another node, if it can (``kvstore/node/feeds/subscribers.py``).
 
 Rule 4: the move takes at most MOVE_S_MAX, and ends as soon as more waiting would help no client.
 
-Rule 5: a client that subscribes during the move either gets a ticket, or is refused and subscribes
+Rule 5: a client that subscribes during the move is either moved too, or is refused and subscribes
 at the next node.
 
 See docs/adr/0055. This runs on the thread ``main``.
@@ -62,7 +62,7 @@ class ClientMover:
         self, service: Service, connections: Callable[[], Iterable[ClientConnection]]
     ) -> None:
         self._service, self._connections = service, connections
-        self._clock, self._handover = service.clock, service.feeds.handover
+        self._clock, self._subscribers = service.clock, service.feeds.subscribers
         self._deadline_s = self._clock.now_s() + MOVE_S_MAX
         self._due: list[ClientConnection] = []  # The connections to move, the most urgent one last.
         self._next_scan_s = 0.0
@@ -125,20 +125,18 @@ class ClientMover:
         if client in self._moved:
             return False
         if client.is_listening:
-            return _only_subscribes(client)
+            return self._subscribers.can_resume(client) and _only_subscribes(client)
         return client.activity.is_executing() or now_s - client.last_request.at_s <= ACTIVE_S
 
     def _move(self, count: int) -> None:
         now_s, postponed = self._clock.now_s(), []
-        is_prepared: bool | None = None
         while count and self._due:
             connection = self._due.pop()
             client = connection.client
             if client.id not in self._service.clients or not self._should_move(client, now_s):
                 continue
             if client.is_subscribed:
-                is_prepared = self._handover.prepare() if is_prepared is None else is_prepared
-                if not (is_prepared and self._handover.release(client)):
+                if not self._subscribers.release(client):
                     postponed.append(connection)
                     continue
             elif not self._try_end(connection):
@@ -168,15 +166,13 @@ class ClientMover:
     def _is_leaving(self, client: Client) -> bool:
         """Whether a client that we are moving to another node still waits for output from us.
 
-        That output is its last replies. For a subscriber, it is the ticket for resuming its
-        subscriptions at the other node.
+        That output is its last replies. For a subscriber, it is the notice to continue at
+        another node.
         """
         if client.id not in self._service.clients:
             return False
-        # The node must not stop before a subscriber has its ticket for resuming at another node. A
-        # proxy disconnects once it has read the ticket, so wait until the proxy is gone. A client
-        # library might leave its socket unread for a while, so wait only until its ticket has been
-        # sent.
+        # A proxy disconnects once it has read that notice, so wait until the proxy is gone. A client
+        # library might leave its socket unread for a while, so wait only until the notice is sent.
         output = client.output_buffer
         return (
             client.state is not OPEN or client.is_proxied or not (output is None or output.is_empty)
@@ -196,8 +192,7 @@ def _only_subscribes(client: Client) -> bool:
 def _urgency(connection: ClientConnection) -> tuple[bool, bool, float]:
     """Return a sort key: the connection with the highest key is sent to another node first.
 
-    Subscribers come first, because they lose messages if this node stops before they have moved.
-    Other clients just retry.
+    Subscribers and blocked clients come first, because they wait for this node to send.
     """
     client = connection.client
     return client.is_subscribed, client.is_blocked, client.last_request.at_s

@@ -292,7 +292,7 @@ class ClientConnection:
                 service.closed_tokens.add(self._activity.token, is_idle=is_idle)
             # CLIENT KILL answers once the client is removed, so end its subscriptions first.
             if client.output_buffer is not None:
-                client.cancel_push_feeds()
+                client.cancel_push_feeds(may_resume=not client.socket.is_closed_on_purpose)
             service.remove_client(client)
             service.blocked.pop(client.id, None)
             # Break the reference cycles.

@@ -209,17 +209,16 @@ class Executor:
             refusal := pubsub_commands.subscribed_mode_error(client, spec, first)
         ):
             return start + 1, self._reject([first], refusal)
-        has_ticket = spec.name == "ONCE" and pubsub_commands.has_ticket(first)
+        resubscribes = spec.name == "ONCE" and first[1].upper() == b"RESUBSCRIBE"
         if client.is_on_loop:
-            if has_ticket or not spec.runs_on_loop(first):
+            if not spec.runs_on_loop(first):
                 raise WouldBlockError
             return start + 1, self._execute_local(spec, first)
         request, end = next_request(client, items, start, spec)
         if request is not None:
             return self._execute_request(request, start)
-        if has_ticket or "subscribes" in spec.flags:
-            handler = pubsub_commands.redeem_ticket if has_ticket else FUNCTIONS[spec.name]
-            return end, self._subscribe(handler, first)
+        if resubscribes or "subscribes" in spec.flags:
+            return end, self._subscribe(FUNCTIONS[spec.name], first)
         return self._execute_on_thread(items, start, spec)
 
     def _execute_on_thread(

@@ -4,74 +4,71 @@ Rule 1: a subscriber gets its subscribe confirmation, then every message on that
 unsubscribe confirmation, and nothing after that.
 Rule 2: all subscribers on this node get messages in the same order, whoever publishes them.
 
-So everything happens under one lock, and ``Subscriber.push`` must not block. Messages are not
-stored: as in Redis, a client that is not subscribed misses them.
+So everything happens under one lock, and ``Subscriber.push`` must not block.
 
-One system call per message and subscriber would dominate the cost of publishing. So the event loop
-publishes with ``defer``, and ``flush`` sends each subscriber all messages of a loop iteration in
-one push.
+One system call per message and subscriber would dominate the cost of publishing. So ``publish``
+only collects messages, and ``flush`` sends each subscriber all of its messages in one push.
 
-No I/O. ``kvstore/node/server_commands/pubsub_commands.py`` has the commands.
+``subscribers.py`` decides when a subscription begins and ends.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
-from itertools import chain
 from typing import Final, Protocol
 
 from kvstore.errors import TooLargeError
-from kvstore.node.feeds.tracking.redirects import Disconnectable
-from kvstore.node.feeds.watcher_index import literal_prefix
 from kvstore.protocol.glob_patterns import Matcher, compile_glob, glob_match
-from kvstore.protocol.keyspace_events import CHANNEL_PREFIX
-from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_push
-from kvstore.protocol.subscription_kind import SubscriptionKind
+from kvstore.protocol.subscription_kind import Subscription, SubscriptionKind
+from raft.transport.event_loop import EventLoop
+from raft.util.clock import Clock
 
 NAMES_BYTES_MAX: Final = 32 << 20  # the limit for one client's channel names and patterns together
 NAME_OVERHEAD_BYTES: Final = 64  # even a short name takes some memory
 # Buffered Pub/Sub messages are sent as soon as they exceed this size. A larger batch might not fit
 # into a socket's send buffer.
 DEFERRED_BYTES_MAX: Final = 16 * 1024
+FLUSH_DELAY_S_MIN: Final = 0.0005  # the event loop can't sleep for much less
+FLUSH_DELAY_S_MAX: Final = 0.003
+
+
+class SubscriberSocket(Protocol):
+    """The part of a ``ClientSocket`` that is needed here."""
+
+    def disconnect(self, reason: str, *, on_purpose: bool = True) -> None: ...
 
 
 class Subscriber(Protocol):
     """A client that can receive pushes."""
 
     protocol: int  # the RESP version of its messages
+    wants_positions: bool
 
     @property
-    def socket(self) -> Disconnectable: ...
+    def socket(self) -> SubscriberSocket: ...
+
+    @property
+    def user_name(self) -> bytes: ...
 
     def push(self, message: bytes) -> None:
         """Queue a message without blocking."""
 
 
-Subscription = tuple[SubscriptionKind, bytes]  # (kind, channel or pattern)
 Message = tuple[SubscriptionKind, bytes, bytes]  # (kind, channel, payload)
 Listeners = dict[Subscriber, None]  # an ordered set, oldest subscription first
 _NO_LISTENERS: Final[Listeners] = {}
 
 
-def _may_match(kind: SubscriptionKind, name: bytes, prefix: bytes) -> bool:
-    """Whether this subscription may get a PUBLISH to a channel with this prefix."""
-    if kind is SubscriptionKind.PATTERN:
-        return prefix.startswith(literal_prefix(name)[: len(prefix)])
-    return kind is SubscriptionKind.CHANNEL and name.startswith(prefix)
-
-
-def _check_names_size(size_bytes: int) -> None:
-    if size_bytes > NAMES_BYTES_MAX:
-        raise TooLargeError(f"a client may listen to names of {NAMES_BYTES_MAX} bytes at most")
-
-
 class PubSub:
     """All subscriptions on a node."""
 
-    def __init__(self, lock: AbstractContextManager[object]) -> None:
+    def __init__(self, lock: AbstractContextManager[object], clock: Clock, loop: EventLoop) -> None:
+        """``lock`` must be reentrant."""
+        self._clock = clock
         # Guards the fields below, and is held while messages are pushed.
         self._lock = lock
         self._listeners: Mapping[SubscriptionKind, dict[bytes, Listeners]] = {
@@ -81,33 +78,50 @@ class PubSub:
         # subscription.
         self._names: dict[Subscriber, Mapping[SubscriptionKind, dict[bytes, None]]] = {}
         self._names_bytes: Counter[Subscriber] = Counter()
+        # A client with several matching patterns must get its copies of a message in the same order
+        # on every node. So the patterns are sorted before they are used.
         self._patterns: dict[bytes, Matcher] = {}
-        # The subscribed channels and patterns that could receive keyspace events, such as
-        # ``__keyevent@0__:*``.
-        self.event_names: set[Subscription] = set()
+        self._are_patterns_sorted = True
         # Clients that were told to move to another node, and get no more messages here.
         self._detached: set[Subscriber] = set()
         # The unsent messages, in order, as (subscribers, messages) pairs. The sets of subscribers
         # are not copies, so flush this list before any subscription changes.
         self._deferred: list[tuple[Listeners, list[Sequence[bytes]]]] = []
         self._deferred_bytes = 0
+        self._next_flush_s = 0.0  # ``flush_soon`` sends nothing before this time.
+        self._timer = loop.call_at(math.inf, self.flush_soon)
 
-    def subscribe(
-        self, subscriber: Subscriber, kind: SubscriptionKind, names: Sequence[bytes]
-    ) -> None:
-        """Subscribe to these channels or patterns, and send the client a confirmation of each.
+    def prepare(
+        self, subscriber: Subscriber, subscriptions: Sequence[Subscription]
+    ) -> dict[bytes, Matcher]:
+        """Check new subscriptions, and return their compiled patterns. This may take 0.1 s each.
 
-        Raises TooLargeError if a pattern is too long, or the client's subscriptions exceed
+        Raises TooLargeError if a pattern is too long, or the client's subscriptions would exceed
         NAMES_BYTES_MAX.
         """
-        # Compiling a pattern may take 0.1 s, so do it outside the lock.
-        compiled = {name: compile_glob(name) for name in names if kind is SubscriptionKind.PATTERN}
+        new = {(k, name) for k, name in subscriptions if name not in self.list_names(subscriber, k)}
+        added_bytes = sum(len(name) + NAME_OVERHEAD_BYTES for _, name in new)
+        if self._names_bytes[subscriber] + added_bytes > NAMES_BYTES_MAX:
+            raise TooLargeError(f"a client may listen to names of {NAMES_BYTES_MAX} bytes at most")
+        patterns = (name for kind, name in subscriptions if kind is SubscriptionKind.PATTERN)
+        return {name: compile_glob(name) for name in patterns}
+
+    def subscribe(
+        self,
+        subscriber: Subscriber,
+        subscriptions: Sequence[Subscription],
+        compiled: Mapping[bytes, Matcher],
+    ) -> None:
+        """Add subscriptions that ``prepare`` has checked, and send a confirmation of each."""
         with self._lock:
-            self._flush_locked()
-            for name in names:
-                _check_names_size(self._names_bytes[subscriber])
+            self.flush()
+            confirmations = []
+            for kind, name in subscriptions:
                 self._add_subscription(subscriber, kind, name, compiled)
-                self._confirm_subscription(subscriber, kind, b"subscribe", name)
+                confirmations.append(
+                    self._encode_confirmation(subscriber, kind, b"subscribe", name)
+                )
+            self.push(subscriber, b"".join(confirmations))
 
     def _add_subscription(
         self,
@@ -116,32 +130,33 @@ class PubSub:
         name: bytes,
         compiled: Mapping[bytes, Matcher],
     ) -> None:
-        if kind is SubscriptionKind.PATTERN:
-            self._patterns[name] = compiled[name]
+        if kind is SubscriptionKind.PATTERN and name not in self._patterns:
+            self._patterns[name], self._are_patterns_sorted = compiled[name], False
         own = self._names.setdefault(subscriber, {kind: {} for kind in SubscriptionKind})
         if name not in own[kind]:
             own[kind][name] = None
             self._names_bytes[subscriber] += len(name) + NAME_OVERHEAD_BYTES
         self._listeners[kind].setdefault(name, {})[subscriber] = None
-        if _may_match(kind, name, CHANNEL_PREFIX):
-            self.event_names.add((kind, name))
 
     def unsubscribe(
         self, subscriber: Subscriber, kind: SubscriptionKind, names: Sequence[bytes] = ()
     ) -> None:
         """Unsubscribe from the names, or from all of this kind, confirming each with a push."""
         with self._lock:
-            self._flush_locked()
-            own = self._names.get(subscriber)
-            for name in names or (tuple(own[kind]) if own else ()) or (None,):
+            self.flush()
+            confirmations = []
+            for name in names or (*self.list_names(subscriber, kind),) or (None,):
                 if name is not None:
                     self._remove_subscription(subscriber, kind, name)
-                self._confirm_subscription(subscriber, kind, b"unsubscribe", name)
+                confirmations.append(
+                    self._encode_confirmation(subscriber, kind, b"unsubscribe", name)
+                )
+            self.push(subscriber, b"".join(confirmations))
 
     def remove_subscriber(self, subscriber: Subscriber) -> None:
         """Drop all of a client's subscriptions without confirmations."""
         with self._lock:
-            self._flush_locked()
+            self.flush()
             self._detached.discard(subscriber)
             for kind, names in self._names.get(subscriber, {}).items():
                 for name in tuple(names):
@@ -161,25 +176,23 @@ class PubSub:
         del listeners[subscriber]
         if not listeners:
             del self._listeners[kind][name]
-            self.event_names.discard((kind, name))
             if kind is SubscriptionKind.PATTERN:
                 del self._patterns[name]
 
-    def _confirm_subscription(
+    def _encode_confirmation(
         self, subscriber: Subscriber, kind: SubscriptionKind, action: bytes, name: bytes | None
-    ) -> None:
+    ) -> bytes:
         is_shard = kind is SubscriptionKind.SHARD
         count = self.count(
             subscriber,
             *((kind,) if is_shard else (SubscriptionKind.CHANNEL, SubscriptionKind.PATTERN)),
         )
-        subscriber.push(encode_push([kind.value + action, name, count], subscriber.protocol))
+        return encode_push([kind.value + action, name, count], subscriber.protocol)
 
-    def subscription_commands(self, subscriber: Subscriber) -> list[Argv]:
-        """Return the commands that would recreate the client's subscriptions."""
-        with self._lock:
-            own = self._names.get(subscriber, {})
-            return [[kind.value.upper() + b"SUBSCRIBE", *own[kind]] for kind in own if own[kind]]
+    def list_names(self, subscriber: Subscriber, kind: SubscriptionKind) -> Collection[bytes]:
+        """Return the names of the client's subscriptions of this kind. The result is not a copy."""
+        own = self._names.get(subscriber)
+        return own[kind] if own else ()
 
     @property
     def subscribers_count(self) -> int:
@@ -198,47 +211,73 @@ class PubSub:
         own = self._names.get(subscriber)
         return sum(len(own[kind]) for kind in kinds) if own else 0
 
-    def publish(
-        self,
-        channel: bytes,
-        message: bytes,
-        kind: SubscriptionKind = SubscriptionKind.CHANNEL,
-        *,
-        forward: Callable[[], None] | None = None,
-        defer: bool = False,
-    ) -> int:
-        """Send a message to the local subscribers, and return their number.
+    # ---- Messages ----
 
-        ``forward`` lets the caller pass the message on, for example to other nodes. It is called
-        under the lock, so it sees messages in the same order as local subscribers. With ``defer``,
-        sending may be put off until ``flush``.
+    def publish(self, message: Message) -> int:
+        """Collect a message for the local subscribers, and return their number.
+
+        The caller holds the lock, and calls ``flush_soon`` after its last message.
         """
-        if not self.has_subscribers and forward is None:
+        if not self._names:
             return 0
-        with self._lock:
-            if forward is not None:
-                forward()
-            listeners = self._listeners[kind].get(channel, _NO_LISTENERS)
-            self._add_locked(listeners, [kind.value + b"message", channel, message])
-            count = len(listeners)
-            if kind is SubscriptionKind.CHANNEL:
-                for pattern, matches in self._patterns.items():
-                    if matches(channel):
-                        listeners = self._listeners[SubscriptionKind.PATTERN][pattern]
-                        self._add_locked(listeners, [b"pmessage", pattern, channel, message])
-                        count += len(listeners)
-            if not defer or self._deferred_bytes > DEFERRED_BYTES_MAX:
-                self._flush_locked()
+        count = 0
+        for listeners, fields in self._match(message):
+            self._add_locked(listeners, fields)
+            count += len(listeners)
+        if self._deferred_bytes > DEFERRED_BYTES_MAX:
+            self.flush()
         return count
 
+    def count_copies(self, message: Message) -> Counter[Subscriber]:
+        """Return how many times each client would get a message. The caller holds the lock."""
+        return Counter(each for listeners, _ in self._match(message) for each in listeners)
+
+    def _match(self, message: Message) -> Iterator[tuple[Listeners, list[bytes]]]:
+        """Yield the clients of each subscription that a message matches, and what they get."""
+        kind, channel, text = message
+        if listeners := self._listeners[kind].get(channel):
+            yield listeners, [kind.value + b"message", channel, text]
+        if self._patterns and kind is SubscriptionKind.CHANNEL:
+            if not self._are_patterns_sorted:
+                self._patterns = {name: self._patterns[name] for name in sorted(self._patterns)}
+                self._are_patterns_sorted = True
+            for pattern, matches in self._patterns.items():
+                if matches(channel):
+                    listeners = self._listeners[SubscriptionKind.PATTERN][pattern]
+                    yield listeners, [b"pmessage", pattern, channel, text]
+
+    def push(self, subscriber: Subscriber, data: bytes) -> None:
+        """Send a client something other than a message, after its collected messages."""
+        with self._lock:
+            self.flush()
+            if subscriber not in self._detached:
+                subscriber.push(data)
+
+    def flush_soon(self) -> None:
+        """Send the collected messages now, or under load within FLUSH_DELAY_S_MAX.
+
+        A flush costs one system call per subscriber, however many messages it carries. So after a
+        slow flush of several messages, the next one waits as long, to collect more of them.
+        """
+        with self._lock:
+            if not self._deferred:
+                return
+            began_s = self._clock.now_s()
+            if began_s < self._next_flush_s:
+                self._timer.reschedule(self._next_flush_s)
+                return
+            has_several = len(self._deferred) > 1 or len(self._deferred[0][1]) > 1
+            self.flush()
+            now_s = self._clock.now_s()
+            if has_several and now_s - began_s >= FLUSH_DELAY_S_MIN:
+                self._next_flush_s = now_s + min(now_s - began_s, FLUSH_DELAY_S_MAX)
+
     def flush(self) -> None:
-        """Push the deferred messages."""
+        """Send the collected messages now."""
         with self._lock:
             self._flush_locked()
 
     def _add_locked(self, listeners: Listeners, message: Sequence[bytes]) -> None:
-        if not listeners:
-            return
         self._deferred_bytes += sum(map(len, message))
         if self._deferred and self._deferred[-1][0] is listeners:
             self._deferred[-1][1].append(message)
@@ -268,69 +307,47 @@ class PubSub:
                 push = pushes[key] = b"".join([encode_push(each, protocol) for each in messages])
             listener.push(push)
 
-    def disconnect_subscribers(self, prefix: bytes) -> None:
-        """Disconnect the clients that subscribe to keyspace events under this channel prefix."""
-        with self._lock:
-            found = [
-                self._listeners[kind][name]
-                for kind, name in self.event_names
-                if _may_match(kind, name, prefix)
-            ]
-            for subscriber in chain.from_iterable(found):
-                subscriber.socket.disconnect("it may have missed keyspace events")
+    # ---- A subscriber that moves between nodes ----
 
-    # ---- Moving a subscriber: see ``kvstore/node/feeds/handover.py`` ----
-
-    def detach(
-        self, subscriber: Subscriber, last_push: Callable[[Sequence[Subscription]], bytes]
-    ) -> bool:
-        """Send a subscriber one last push, and deliver no Pub/Sub messages to it afterwards.
+    def detach(self, subscriber: Subscriber, last_push: bytes) -> None:
+        """Send a subscriber one last push, and nothing of pub/sub afterwards.
 
         The client still counts as subscribed, so its commands get the same replies as before.
-
-        ``last_push`` builds the push from the client's subscriptions, with the lock held.
-        ``last_push`` may return b"" to cancel. Then nothing changes, and this method returns False.
         """
         with self._lock:
-            own = self._names.get(subscriber, {})
-            if not own or not (push := last_push([(k, name) for k in own for name in own[k]])):
-                return False
-            self._flush_locked()
+            self.push(subscriber, last_push)
             self._detached.add(subscriber)
-            subscriber.push(push)
-            return True
 
     def attach(
         self,
         subscriber: Subscriber,
         subscriptions: Sequence[Subscription],
-        confirmation: bytes,
-        missed: Callable[[], Sequence[Message]],
-    ) -> None:
-        """Restore the subscriptions of a client that has moved here from a stopping node.
+        compiled: Mapping[bytes, Matcher],
+        reply: bytes,
+        missed: Iterable[Message],
+        skipped_count: int,
+    ) -> bool:
+        """Add subscriptions without confirmations. Send ``reply``, and then the missed messages.
 
-        The client first gets the reply ``confirmation``. It then gets each message from
-        ``missed()`` that matches a subscription. ``missed`` is called with the lock held.
-
-        Nothing changes if ``missed`` raises, or if this method raises TooLargeError.
+        Of the pushes for ``missed``, the first ``skipped_count`` are left out. If there are fewer,
+        nothing is done, and the result is False.
         """
-        _check_names_size(sum(len(name) + NAME_OVERHEAD_BYTES for _, name in subscriptions[1:]))
-        patterns = (name for kind, name in subscriptions if kind is SubscriptionKind.PATTERN)
-        compiled = {name: compile_glob(name) for name in patterns}
+        own, patterns = set(subscriptions), sorted(compiled.items())
+        items: list[list[bytes]] = []
+        for kind, channel, text in missed:
+            if (kind, channel) in own:
+                items.append([kind.value + b"message", channel, text])
+            for pattern, matches in patterns if kind is SubscriptionKind.CHANNEL else ():
+                if matches(channel):
+                    items.append([b"pmessage", pattern, channel, text])
+        if len(items) < skipped_count:
+            return False
+        pushes = [encode_push(each, subscriber.protocol) for each in items[skipped_count:]]
         with self._lock:
-            messages = missed()
-            self._flush_locked()
+            self.push(subscriber, b"".join([reply, *pushes]))
             for kind, name in subscriptions:
                 self._add_subscription(subscriber, kind, name, compiled)
-            own, items = self._names[subscriber], []
-            for kind, channel, payload in messages:
-                if channel in own[kind]:
-                    items.append([kind.value + b"message", channel, payload])
-                for pattern, matches in compiled.items():
-                    if kind is SubscriptionKind.CHANNEL and matches(channel):
-                        items.append([b"pmessage", pattern, channel, payload])
-            pushes = (encode_push(each, subscriber.protocol) for each in items)
-            subscriber.push(b"".join([confirmation, *pushes]))
+        return True
 
     # ---- Introspection ----
 

@@ -732,7 +732,9 @@ class ScriptScheduler:
             return [[b"ADMIT", encode_reply(self._admission.check(query[1:]))]]
         if query[0] == b"SUBSCRIBERS":
             with self._machine.lock:
-                count = self._machine.store.count_subscribers(SubscriptionKind(query[1]), query[2])
+                count = self._machine.store.subscriptions.count(
+                    SubscriptionKind(query[1]), query[2]
+                )
             return [[b"SUBSCRIBERS", b"%d" % count]]
         if query[0] == b"PROGRESS":
             batch_s = self._node.clock.now_s() - batch.began_s

@@ -71,6 +71,7 @@ def select(client: Client, argv: Argv) -> Reply:
 
 @handles("QUIT")
 def quit_(client: Client, argv: Argv) -> Reply:
+    client.service.feeds.subscribers.leave(client)
     client.close_after_reply()
     return OK
 
@@ -94,6 +95,7 @@ def asking(client: Client, argv: Argv) -> Reply:
 
 @handles("RESET")
 def reset(client: Client, argv: Argv) -> Reply:
+    client.service.feeds.subscribers.leave(client)
     client.reset()
     return SimpleString("RESET")
 

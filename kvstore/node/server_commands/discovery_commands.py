@@ -40,6 +40,7 @@ from kvstore.protocol.hash_slot import crc16_slot
 from kvstore.protocol.keyless_command_checks import SWITCH_CHANNEL
 from kvstore.protocol.replies import Argv, Reply, SimpleString, Verbatim
 from kvstore.protocol.slot_map import SLOTS, Shard, ShardNode
+from kvstore.protocol.subscription_kind import SubscriptionKind
 from kvstore.settings.address import Address
 from kvstore.settings.config import PEER_PORT_OFFSET
 from raft.core.membership import Member, MemberId, Membership
@@ -263,7 +264,8 @@ class SwitchMasterNotifier:
         self._address = new
 
     def _publish(self, channel: bytes, *fields: object) -> None:
-        self._service.feeds.pubsub.publish(channel, " ".join(map(str, fields)).encode())
+        text = " ".join(map(str, fields)).encode()
+        self._service.feeds.subscribers.publish_unlogged((SubscriptionKind.CHANNEL, channel, text))
 
 
 # ---- CLUSTER -------------------------------------------------------------------------------------

@@ -10,7 +10,9 @@ commands:
     ONCE PROBE STATE [token...]      describe the connections and the node's state, without waiting
     ONCE NODES                       return the cluster's id, and the addresses of the data nodes
     ONCE FROM token                  make WAIT cover the writes of that earlier connection too
-    ONCE FROM ticket                 resume subscriptions from a node that is shutting down
+    ONCE POSITIONS                   make this connection's subscriptions resumable
+    ONCE RESUBSCRIBE position count attempt [kind name]...
+                                     continue the subscriptions of an earlier connection
     ONCE PROXY [host:port]           declare that a proxy opened this connection, for that client
     ONCE FENCE session batch...      cancel these batches of clients that have disconnected
     ONCE SCRIPTS sha...              return 1 for each script that this node has, else 0
@@ -19,7 +21,10 @@ commands:
 A *token* identifies a connection, and begins with the cluster's id and a colon. If FROM gets a
 token of another cluster, as after a restore, WAIT treats the earlier connection's writes as lost.
 
-A *ticket* lets a subscriber continue on another node (see ``pubsub_commands.py``).
+After POSITIONS, a subscriber gets frames ``+POSITION position`` among its messages. It gives the
+last one to RESUBSCRIBE, with the count of messages that it has read since, a number that grows with
+each attempt, and its confirmed subscriptions. A kind is SUBSCRIBE, PSUBSCRIBE or SSUBSCRIBE. The
+reply is OK, followed by the missed messages, or the error GONE. ``pubsub_commands.py`` has both.
 
 FENCE answers ``OK``, followed by a word for each batch: how many of its first requests may have been
 executed, or ``?`` if the cluster no longer knows.

@@ -1,27 +1,30 @@
 """Pub/sub commands: the SUBSCRIBE and UNSUBSCRIBE variants, PUBLISH and PUBSUB.
 
 The handlers follow the conventions of ``kvstore/node/server_commands/server_commands.py``. Subscribing commands
-reply with one push per channel, and return None. ``kvstore/node/feeds/pubsub.py`` tracks the
+reply with one push per channel, and return None. ``kvstore/node/feeds/subscribers.py`` tracks the
 subscriptions.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from itertools import chain
 from typing import Final, Protocol, cast
 
-from kvstore.errors import BadRequestError
+from kvstore.errors import BadRequestError, ChangesGoneError
 from kvstore.node.client_state.client import Client
-from kvstore.node.feeds.handover import TICKET_PREFIX, Ticket
+from kvstore.node.feeds.subscribers import Position
+from kvstore.node.feeds.tracking.invalidation_messages import CHANNEL as INVALIDATION_CHANNEL
 from kvstore.node.peers.cluster_query import ClusterQuery
 from kvstore.node.server_commands.registration import handles
 from kvstore.node.server_commands.subcommands import check_max_args, run_subcommand
 from kvstore.node.service.service import Service
-from kvstore.protocol.arguments import printable
+from kvstore.protocol.arguments import parse_int, printable
 from kvstore.protocol.command_spec import CommandSpec
-from kvstore.protocol.replies import Argv, Reply
+from kvstore.protocol.replies import OK, Argv, Reply
 from kvstore.protocol.subscription_kind import SubscriptionKind
+from kvstore.store.commands.dispatch import parse_command
 from kvstore.store.commands.registry import command_name
 
 _SUBSCRIPTION_KINDS: Final = {
@@ -45,46 +48,73 @@ class Caller(Protocol):
 @handles("PSUBSCRIBE")
 @handles("SSUBSCRIBE")
 def _subscribe(client: Client, argv: Argv) -> Reply:
-    client.service.feeds.pubsub.subscribe(
-        client, _SUBSCRIPTION_KINDS[command_name(argv[0])], argv[1:]
-    )
-    client.service.commit_waiters.renew()
+    service, kind = client.service, _SUBSCRIPTION_KINDS[command_name(argv[0])]
+    feeds, subscriptions = service.feeds, [(kind, name) for name in argv[1:]]
+    # A witness has no data, and serves only Sentinel's clients.
+    if service.settings.witness or not feeds.subscribers.needs_log(client, argv[1:]):
+        feeds.pubsub.subscribe(client, subscriptions, feeds.pubsub.prepare(client, subscriptions))
+        return None
+    _catch_up_with_level(service)
+    check = partial(service.access.check_subscriptions, client)
+    feeds.subscribers.subscribe(client, subscriptions, check)
+    service.commit_waiters.renew()
     return None
+
+
+def _catch_up_with_level(service: Service) -> None:
+    """Make sure that the cluster has no table of subscriptions, if this node knows of none."""
+    if not service.feeds.subscribers.has_table:
+        service.proposer.catch_up(forward_to_leader=True)
 
 
 @handles("UNSUBSCRIBE")
 @handles("PUNSUBSCRIBE")
 @handles("SUNSUBSCRIBE")
 def _unsubscribe(client: Client, argv: Argv) -> Reply:
-    client.service.feeds.pubsub.unsubscribe(
-        client, _SUBSCRIPTION_KINDS[command_name(argv[0])], argv[1:]
-    )
+    kind = _SUBSCRIPTION_KINDS[command_name(argv[0])]
+    client.service.feeds.subscribers.unsubscribe(client, kind, argv[1:])
     return None
 
 
-def has_ticket(argv: Argv) -> bool:
-    """Whether this is ``ONCE FROM ticket``, sent by a subscriber whose node is shutting down.
+def _require_new_subscriber(client: Client) -> None:
+    if client.session_mode is None or client.is_subscribed or client.queue is not None:
+        raise BadRequestError(
+            "send this after ONCE HELLO, before any subscription, and not in MULTI"
+        )
 
-    The ticket lets the subscriber resume on this node. ``argv`` must be a validated ONCE command.
+
+@handles("ONCE POSITIONS")
+def _ask_for_positions(client: Client, argv: Argv) -> Reply:
+    _require_new_subscriber(client)
+    client.wants_positions = True
+    return OK
+
+
+@handles("ONCE RESUBSCRIBE")
+def _resubscribe(client: Client, argv: Argv) -> Reply:
+    """ONCE RESUBSCRIBE: continue the subscriptions that this client had on another connection.
+
+    Returns None, because the OK is written directly to the client's stream, ahead of the missed
+    messages.
     """
-    return argv[1].upper() == b"FROM" and argv[2].startswith(TICKET_PREFIX)
-
-
-def redeem_ticket(client: Client, argv: Argv) -> Reply:
-    """ONCE FROM ticket: resume the subscriptions that this client had on another node.
-
-    A node that shuts down gives each subscriber a ticket, which lists its subscriptions and the
-    last messages that it got. Returns None, because the OK is written directly to the client's
-    stream, ahead of the missed messages.
-    """
-    service, ticket = client.service, Ticket.parse(argv[2])
-    if client.session_mode is None or client.is_subscribed:
-        raise BadRequestError("send a ticket after ONCE HELLO, and before any subscription")
-    service.feeds.handover.catch_up(ticket)
-    for kind, name in ticket.subscriptions:
-        if error := service.access.refusal(client, [kind.value.upper() + b"SUBSCRIBE", name]):
+    service, position = client.service, Position.parse(argv[2])
+    _require_new_subscriber(client)
+    read_count, attempt = parse_int(argv[3]), parse_int(argv[4])
+    if read_count < 0 or attempt < 1:
+        raise BadRequestError("the count must not be negative, and attempts begin with 1")
+    subscriptions = []
+    for command, name in zip(argv[5::2], argv[6::2], strict=True):
+        if command not in (b"SUBSCRIBE", b"PSUBSCRIBE", b"SSUBSCRIBE"):
+            raise BadRequestError("the kind must be SUBSCRIBE, PSUBSCRIBE or SSUBSCRIBE")
+        if error := service.access.refusal(client, parse_command([command, name])):
             raise error
-    service.feeds.handover.redeem(client, ticket)
+        subscriptions.append((_SUBSCRIPTION_KINDS[command.decode()], name))
+    if service.settings.witness or INVALIDATION_CHANNEL in argv[6::2]:
+        raise ChangesGoneError("this node can't replay these messages: subscribe again")
+    _catch_up_with_level(service)
+    check = partial(service.access.check_subscriptions, client)
+    service.feeds.subscribers.resume(client, position, read_count, attempt, subscriptions, check)
+    client.wants_positions = True
     service.commit_waiters.renew()
     return None
 

@@ -21,11 +21,12 @@ from kvstore.node.feeds.blocking.blocked_client import BlockedClient
 from kvstore.node.feeds.blocking.blocked_clients import BlockedClients
 from kvstore.node.feeds.blocking.pop_acks import PopAcks
 from kvstore.node.feeds.feeds import Feeds
-from kvstore.node.feeds.handover import MARKER_MESSAGE
 from kvstore.node.feeds.migration_changes import ChangedKeys
 from kvstore.node.feeds.output_buffers import ReplySender
 from kvstore.node.feeds.psync.full_sync import RdbSnapshots
 from kvstore.node.feeds.psync.replica_server import ReplicaServer
+from kvstore.node.feeds.pubsub import Subscriber
+from kvstore.node.feeds.subscriber_proposals import Propose, SubscriberProposals
 from kvstore.node.feeds.tracking.redirects import RedirectTarget
 from kvstore.node.in_place_of_redis.rdb_saves import RdbSaver
 from kvstore.node.memory.access_gossip import KEY_ACCESS_MESSAGE, KeyAccessGossip
@@ -100,7 +101,7 @@ _COMPACTING: Final = b"COMPACTING"
 BACKUPS_MAX: Final = 2
 
 
-class ConnectedClient(AclClient, RedirectTarget, IndexedClient, Protocol):
+class ConnectedClient(AclClient, RedirectTarget, IndexedClient, Subscriber, Protocol):
     """A client in ``Service.clients``. See ``kvstore/node/client_state/client.py`` for its fields."""
 
     def pass_barrier(self, barrier: Barrier) -> None: ...
@@ -169,10 +170,14 @@ class Service:
             self.memory,
             self.pause,
             forward_to_leader=lambda: self.serves_as_secondary,
-            defer_if_closed=lambda propose: self.scripts.gate.defer_if_closed(propose),
+            defer_if_closed=self._defer_if_closed,
         )
         self.committed_terms = CommittedTerms(node)
-        self.feeds = Feeds(node, machine, self.clients.get, recent_bytes_max(0))
+        # Even a secondary that refuses clients' writes makes some internal writes. It logs its
+        # subscriptions, that a client has received a popped element, and which Redis replicas are
+        # attached. Always forward these writes to the primary.
+        propose_anywhere = partial(self.proposer.propose_later, forward_to_leader=True)
+        self.feeds = self._create_feeds(propose_anywhere)
         script_calls = ScriptStats(machine, self.statistics, self.feeds.monitors)
         self.scripts = ScriptScheduler(
             node,
@@ -210,10 +215,6 @@ class Service:
             has_sent_script=self.forwarded_scripts.has_sent_script,
             observer=script_calls,
         )
-        # Even a secondary that refuses clients' writes makes some internal writes. It logs that a
-        # client has received a popped element, and which Redis replicas are attached. Always
-        # forward these writes to the primary.
-        propose_anywhere = partial(self.proposer.propose_later, forward_to_leader=True)
         self.pop_acks = PopAcks(
             node,
             machine,
@@ -255,6 +256,14 @@ class Service:
         # Apply all settings except the log level, which the process has already set.
         self._apply(row for row in ROWS if row.field != "log_level")
 
+    def _create_feeds(self, propose: Propose) -> Feeds:
+        node, machine = self.node, self.machine
+        proposals = SubscriberProposals(node, machine, propose, self._defer_if_closed)
+        return Feeds(node, machine, self.clients.get, recent_bytes_max(0), proposals)
+
+    def _defer_if_closed(self, propose: Callable[[], None]) -> bool:
+        return self.scripts.gate.defer_if_closed(propose)
+
     def _set_up_peer_messages(self) -> None:
         """Create the subsystems that query other nodes, and register all handlers of messages."""
         node = self.node
@@ -293,7 +302,6 @@ class Service:
             _COMPACTING: self.machine.compactions.on_notice,
             STOPPING_MESSAGE: self.stopping_nodes.on_message,
             CHANGE_MESSAGE: self.admin_changes.on_notice,
-            MARKER_MESSAGE: feeds.handover.on_marker,
             QUERY_MESSAGE: self.cluster_queries.on_query,
             ANSWER_MESSAGE: self.cluster_queries.on_answer,
             **self.forwarded_scripts.message_handlers,
@@ -336,11 +344,11 @@ class Service:
         self.memory.configure(limit, self.settings.memory_policy, is_default=given is None)
         self.request_budget.set_limit(requests_bytes_max(limit))
         self.feeds.changes.set_history_limit(recent_bytes_max(limit))
-        self.feeds.handover.bytes_max = recent_bytes_max(limit)
+        self.feeds.subscribers.backlog.bytes_max = recent_bytes_max(limit)
         self.redis_replicas.set_memory_limit(limit)
 
     def _apply_keyspace_events(self) -> None:
-        self.feeds.set_keyspace_events(self.settings.notify_keyspace_events)
+        self.machine.local.event_classes = self.settings.notify_keyspace_events
 
     def _apply_log_level(self) -> None:
         logging.getLogger().setLevel(LOG_LEVELS[self.settings.log_level])
@@ -393,6 +401,7 @@ class Service:
             or self.machine.local.lazy_free.has_work
             or self.access_gossip.is_resending
             or self.defragmenter.is_running
+            or self.feeds.subscribers.proposals.needs_cron
         )
 
     def cron(self) -> None:
@@ -412,6 +421,7 @@ class Service:
         self.routing.send_to_witness()
         self.dependencies.cron()
         self.committed_terms.refresh()
+        self.feeds.subscribers.cron()
         for task in self._due_cron_tasks():
             task.cron()
         self.commit_waiters.renew()
@@ -542,9 +552,9 @@ class Service:
     def disconnect_waiting_clients(self, *, is_sure: bool = True) -> None:
         """Disconnect waiting clients so that they move to another node: this one has no primary.
 
-        - Subscribers are always disconnected, because they are already missing messages.
-        - Blocked clients lose nothing by waiting, and are disconnected only if ``is_sure``. Pass
-          True if no new primary is expected soon.
+        Blocked clients, and subscribers that get their messages from the log, lose nothing by
+        waiting. They are disconnected only if ``is_sure``. Pass True if no new primary is expected
+        soon. Other listeners are always disconnected.
 
         Client-side caches are invalidated too, because they may be stale.
         """
@@ -559,7 +569,8 @@ class Service:
             # another node. The first attempt fails with an error reply if there is no primary, like
             # any other request.
             waits = blocked is not None and bool(blocked.wait_entries)
-            if client.is_listening or (waits and is_sure):
+            can_wait = not is_sure and self.feeds.subscribers.is_registered(client)
+            if (client.is_listening and not can_wait) or (waits and is_sure):
                 client.socket.disconnect("this node has no primary", on_purpose=False)
 
     def on_app_message(self, message: bytes) -> None:

@@ -40,6 +40,7 @@ _HANDSHAKE_COMMANDS: Final[Mapping[tuple[bytes, ...], Treatment]] = {
     (b"ONCE", b"HELLO"): Treatment.DROPPED_IF_ABANDONED,
     (b"ONCE", b"ID"): Treatment.DROPPED_IF_ABANDONED,
     (b"ONCE", b"NODES"): Treatment.DROPPED_IF_ABANDONED,
+    (b"ONCE", b"POSITIONS"): Treatment.DROPPED_IF_ABANDONED,
     (b"ONCE", b"PROBE"): Treatment.DROPPED_IF_ABANDONED,
     (b"ONCE", b"PROXY"): Treatment.DROPPED_IF_ABANDONED,
 }

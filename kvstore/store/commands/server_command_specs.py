@@ -53,13 +53,16 @@ _ONCE: Final = SubcommandTable(
     Subcommand("BATCH <session> <batch> <count>", flags="node", arity=-2),
     Subcommand("FAILWATCH [<position> <key> ...]", flags="node"),
     Subcommand("FENCE <session> <batch> [<session> <batch> ...]", flags="node blocking"),
-    Subcommand("FROM <token>|<ticket>", flags="node"),
+    Subcommand("FROM <token>", flags="node"),
     Subcommand("HELLO", flags="node"),
     Subcommand("ID", flags="node"),
     Subcommand("NACK <session> <batch>"),
     Subcommand("NODES", flags="node"),
+    Subcommand("POSITIONS", flags="node"),
     Subcommand("PROBE READ|LOCAL|STATE [<token> ...]", flags="node"),
     Subcommand("PROXY [<address>]", flags="node"),
+    Subcommand("RESUBSCRIBE <position> <count> <attempt> <kind> <name> [<kind> <name> ...]",
+               flags="node blocking"),
     Subcommand("RESUME <session> <batch> <attempt> <position> <count>",
                flags="node blocking", arity=-2),
     Subcommand("SCRIPT <text>", flags="node blocking"),
@@ -297,7 +300,8 @@ TABLE: Final = (
              "BATCH session batch count; RESUME session batch attempt position count; "
              "FAILWATCH [position key...]; ACK session batch; "
              "NACK session batch; FENCE session batch...; SCRIPTS sha...; SCRIPT text; "
-             "ID; PROBE READ|LOCAL|STATE token...; NODES; FROM token|ticket; PROXY [address].",
+             "POSITIONS; RESUBSCRIBE position count attempt kind name...; "
+             "ID; PROBE READ|LOCAL|STATE token...; NODES; FROM token; PROXY [address].",
              subcommands=_ONCE,
              check=partial(check_once, _ONCE.arities),
              node_flags="on_loop"),
@@ -506,6 +510,9 @@ INTERNAL_TABLE: Final = (
              "Ends the earlier attempts at a batch, see kvstore/store/state/batch_sessions.py."),
     _session("KEEP [reply ...]", -1, "write", NO_KEYS, _KV_VERSION,
              "Keeps the replies of a script in its batch session."),
+    _pubsub("SUBSCRIBER action id attempt serial owner is-resumable [subscription ...]", -7, "write",
+            NO_KEYS, _KV_VERSION,
+            "Changes the table of subscriptions, see kvstore/store/state/subscriptions.py."),
     _server("CLOCK offset", 2, "write", NO_KEYS, _KV_VERSION,
             "How many milliseconds Unix time is ahead of cluster time."),
     _server("LEVEL level version", 3, "write", NO_KEYS, _KV_VERSION,

@@ -4,8 +4,8 @@
 The keys are in ``kvstore/store/data/engine/keyspace.py``, and the commands on them in ``kvstore/store/data/``.
 This module handles everything that concerns the state as a whole: the databases, transactions, the
 cluster level (``kvstore/version.py``), the hash by which members compare their states, and saving
-and loading. More parts of the state are in ``system_keys.py``, ``sessions.py``, ``unacked_pops.py``
-and ``forwarded_script_entries.py``.
+and loading. More parts of the state are in ``system_keys.py``, ``sessions.py``, ``unacked_pops.py``,
+``subscriptions.py`` and ``forwarded_script_entries.py``.
 
 Rule 1: ``apply`` is deterministic. The new state depends only on the old state and the entry, never
 on a clock, on true randomness, on a platform's floating-point quirks or on the iteration order of a
@@ -59,7 +59,7 @@ from kvstore.protocol.replies import (
 )
 from kvstore.protocol.resp import OK_LINE
 from kvstore.protocol.slot_map import Shard
-from kvstore.protocol.subscription_kind import SubscriptionKind, get_channel_kind
+from kvstore.protocol.subscription_kind import get_channel_kind
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.store.commands.dispatch import (
     ENTRY_HANDLERS,
@@ -116,6 +116,7 @@ from kvstore.store.state.replica_stream import (
     updated_stream,
 )
 from kvstore.store.state.sessions import ClientSessions
+from kvstore.store.state.subscriptions import SubscriptionTable
 from kvstore.store.state.system_keys import (
     ACL_REVISION,
     CHANGES_KEPT,
@@ -305,6 +306,7 @@ class KeyValueStore:
         self.forwarded_scripts = self._script_table.requests
         self._pop_table = UnackedPopTable(self, self._system, self._blocks.memory_guard)
         self.deliveries = self._pop_table.names
+        self.subscriptions = SubscriptionTable(self._system)
         self._table_commands = self._script_table.commands() | self._pop_table.commands()
 
     def _new_database(self, number: int) -> Keyspace:
@@ -807,11 +809,11 @@ class KeyValueStore:
         keys.dirty.has_deleted = True
         kind = get_channel_kind(argv)
         self.local.changes.events.append(PublishedMessage(kind, argv[1], argv[2]))
-        return self.count_subscribers(kind, argv[1])
+        return self.subscriptions.count(kind, argv[1])
 
-    def count_subscribers(self, kind: SubscriptionKind, channel: bytes) -> int:
-        """Return how many subscriptions, at all nodes, get a message on this channel."""
-        return 0
+    def _apply_subscriber(self, keys: Keyspace, argv: Argv) -> Reply:
+        self.local.changes.events.append(self.subscriptions.apply(self.applied_index + 1, argv))
+        return OK
 
     def _next_session_position(self) -> int:
         """Return an ever-increasing number that marks a session as the most recently used.
@@ -1105,6 +1107,7 @@ class KeyValueStore:
                     raise ValueError(f"there is no database {database}")
                 store.databases[database].load(rows)
         store._script_table.load()
+        store.subscriptions.load()
         store.migration = MigrationState.decode(store.system_value(MIGRATION_KEY))
         store.context.revision = revision
         # A state saved below level 9 does not record when the ACL last changed. To be safe,
@@ -1263,10 +1266,12 @@ class KeyValueStore:
 
         A new cluster may start from a backup of another cluster, whose clients may still be
         running. So RENEW is one of every new cluster's first entries. It drops the sessions, the
-        forwarded scripts, any CLIENT PAUSE or migration, and the stream for Redis replicas.
+        forwarded scripts, the subscriptions, any CLIENT PAUSE or migration, and the stream for
+        Redis replicas.
         """
         self._close_sessions()
         self._script_table.drop_all()
+        self.subscriptions.drop_all()
         # Clear any migration that the backup records. Otherwise the restored cluster would redirect
         # clients to the migration's target, instead of serving the keys itself.
         if self.migration is not None:
@@ -1360,6 +1365,7 @@ _STORE_COMMANDS: Final[Mapping[bytes, Callable[[KeyValueStore, Keyspace, Argv], 
     b"KEEP": KeyValueStore._apply_keep,
     b"PUBLISH": KeyValueStore._apply_publish,
     b"SPUBLISH": KeyValueStore._apply_publish,
+    b"SUBSCRIBER": KeyValueStore._apply_subscriber,
     b"SYSTEM": KeyValueStore._apply_system,
     b"CLOCK": KeyValueStore._apply_clock,
     b"LEVEL": KeyValueStore._apply_level,

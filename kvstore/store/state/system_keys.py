@@ -69,6 +69,10 @@ DELIVERY: Final = b"delivery "
 # Each key with this prefix says what has happened to a key since such a pop, for example that it
 # was deleted or renamed (``kvstore/store/state/undo_records.py``).
 POPPED_KEY: Final = b"popped key "
+# The keys with these prefixes are the rows of the table of pub/sub subscriptions
+# (``kvstore/store/state/subscriptions.py``).
+SUBSCRIBER: Final = b"subscriber "
+SUBSCRIPTION: Final = b"subscription "
 
 
 class SystemKeyspace(Keyspace):

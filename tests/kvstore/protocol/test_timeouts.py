@@ -25,8 +25,8 @@ ORDERS = {
         " < node.server_commands.migration_commands.POP_ACK_WAIT_S"
     ),
     "a subscriber's ticket would expire during its move": (
-        "node.connections.client_mover.MOVE_S_MAX + node.feeds.handover.CATCH_UP_S_MAX"
-        " < node.feeds.handover.BACKLOG_S"
+        "node.connections.client_mover.MOVE_S_MAX + node.feeds.subscribers.COMMIT_WAIT_S"
+        " < protocol.timeouts.FAILOVER_TIMEOUT_S"
     ),
     "a stopping proxy would notice an undelivered job too late": (
         "proxy.watchdog.TICK_S_MAX + proxy.pops._ARRIVAL_S + proxy.pops._RETRY_S"

@@ -8,7 +8,7 @@ decide that by its own clock.
 
 from __future__ import annotations
 
-from typing import Literal, NamedTuple, NewType
+from typing import Any, Literal, NamedTuple, NewType
 
 from kvstore.protocol.subscription_kind import SubscriptionKind
 from kvstore.store.data.engine.local_key_state import LocalKeyState
@@ -80,8 +80,9 @@ class ExecutionContext:
         # COMMAND_REVISIONS_LEVEL, where all commands of a transaction share it.
         self.draws = 0, 0
         # ---- Not replicated ----
-        # The list that collects keyspace events, or None if keyspace notifications are off.
-        self.events: list[KeyspaceEvent | PublishedMessage] | None = None
+        # The list that collects keyspace events among other things (``AppliedChanges.events``), or
+        # None if keyspace notifications are off.
+        self.events: list[Any] | None = None
         self.local = LocalKeyState()
 
     def set_cluster_settings(self, level: int, clock_offset_ms: int) -> None:

@@ -37,9 +37,12 @@ from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.store.data.engine.dirty_rows import ModifiedKeys
 from kvstore.store.data.engine.execution_context import KeyspaceEvent, PublishedMessage
+from kvstore.store.state.subscriptions import SubscriberChange
 from raft.core.entries import Entry
 
 log = logging.getLogger(__name__)
+
+PubSubEvent = KeyspaceEvent | PublishedMessage | SubscriberChange
 
 
 class ScriptResult(NamedTuple):
@@ -80,8 +83,9 @@ class AppliedChanges:
         self.term = 0
         self.is_new_term = False
         self.system_keys: list[bytes] = []  # the names of the system keys that were set or deleted
-        # The keyspace events and the published messages, in the order of the log.
-        self.events: list[KeyspaceEvent | PublishedMessage] = []
+        # The keyspace events, the published messages and the changes of subscriptions, in the order
+        # of the log.
+        self.events: list[PubSubEvent] = []
         # The value of notify-keyspace-events while the entries were applied. If it is empty, no
         # keyspace events are collected.
         self.event_classes = ""
@@ -110,7 +114,7 @@ class AppliedChanges:
             self._entry_starts.append((entry.index, len(self.events)))
             yield entry
 
-    def events_by_entry(self) -> Iterator[tuple[int, Sequence[KeyspaceEvent | PublishedMessage]]]:
+    def events_by_entry(self) -> Iterator[tuple[int, Sequence[PubSubEvent]]]:
         """Yield each applied entry's log index, with its keyspace events and messages."""
         for (index, start), (_, end) in pairwise([*self._entry_starts, (0, len(self.events))]):
             yield index, self.events[start:end]

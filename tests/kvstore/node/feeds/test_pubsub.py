@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from contextlib import nullcontext
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -13,6 +14,7 @@ from kvstore.node.connections.listener import TCPServer
 from kvstore.node.feeds.pubsub import PubSub
 from kvstore.protocol.keyless_command_checks import CHANNEL_BYTES_MAX
 from kvstore.protocol.subscription_kind import SubscriptionKind
+from tests.raft.support.clock import SteppedClock
 from tests.support.in_process.prompt_node import PromptNode, RawClient, client_of
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, LineConnection
 
@@ -31,21 +33,34 @@ class Listener:
 
 @pytest.fixture
 def pubsub() -> PubSub:
-    return PubSub(nullcontext())
+    return PubSub(nullcontext(), SteppedClock(), Mock())
+
+
+def subscribe(pubsub: PubSub, client: Any, kind: SubscriptionKind, names: list[bytes]) -> None:
+    subscriptions = [(kind, name) for name in names]
+    pubsub.subscribe(client, subscriptions, pubsub.prepare(client, subscriptions))
+
+
+def publish(
+    pubsub: PubSub, channel: bytes, text: bytes, kind: SubscriptionKind = SubscriptionKind.CHANNEL
+) -> int:
+    count = pubsub.publish((kind, channel, text))
+    pubsub.flush()
+    return count
 
 
 def test_client_receives_messages_only_while_it_is_subscribed(pubsub: PubSub) -> None:
     listener = Listener()
 
-    counts = [pubsub.publish(b"news", b"0")]
-    pubsub.subscribe(listener, SubscriptionKind.CHANNEL, [b"news", b"weather"])
-    counts.append(pubsub.publish(b"news", b"1"))
+    counts = [publish(pubsub, b"news", b"0")]
+    subscribe(pubsub, listener, SubscriptionKind.CHANNEL, [b"news", b"weather"])
+    counts.append(publish(pubsub, b"news", b"1"))
     pubsub.unsubscribe(listener, SubscriptionKind.CHANNEL, [b"news"])
-    counts.append(pubsub.publish(b"news", b"2"))
+    counts.append(publish(pubsub, b"news", b"2"))
 
     assert counts == [0, 1, 0]
     assert listener.heard == [
-        *("subscribe news :1", "subscribe weather :2"),
+        "subscribe news :1 subscribe weather :2",
         "message news 1",
         "unsubscribe news :1",
     ]
@@ -54,48 +69,46 @@ def test_client_receives_messages_only_while_it_is_subscribed(pubsub: PubSub) ->
 def test_subscriber_gets_a_message_once_per_matching_channel_and_pattern(pubsub: PubSub) -> None:
     """As in Redis, where the number of receivers counts such a client several times."""
     listener = Listener()
-    pubsub.subscribe(listener, SubscriptionKind.CHANNEL, [b"a1"])
-    pubsub.subscribe(listener, SubscriptionKind.PATTERN, [b"a*", b"b*", b"?1"])
+    subscribe(pubsub, listener, SubscriptionKind.CHANNEL, [b"a1"])
+    subscribe(pubsub, listener, SubscriptionKind.PATTERN, [b"a*", b"b*", b"?1"])
     listener.heard.clear()
 
-    assert pubsub.publish(b"a1", b"x") == 3
-    assert listener.heard == ["message a1 x pmessage a* a1 x pmessage ?1 a1 x"]
+    assert publish(pubsub, b"a1", b"x") == 3
+    assert listener.heard == ["message a1 x pmessage ?1 a1 x pmessage a* a1 x"]
 
 
-@pytest.mark.parametrize(
-    ("kind", "concerned", "others"),
-    [
-        (SubscriptionKind.CHANNEL, [b"__keyevent@0__:del"], [b"news", b"__", b"*"]),
-        (SubscriptionKind.PATTERN, [b"__keyspace@*", b"__k?y*", b"*:expired"], [b"news*", b"_x*"]),
-    ],
-)
-def test_disconnecting_keyspace_subscribers_leaves_other_subscribers_connected(
-    pubsub: PubSub, kind: SubscriptionKind, concerned: list[bytes], others: list[bytes]
-) -> None:
-    clients = {name: Mock(protocol=2) for name in concerned + others}
-    for name, client in clients.items():
-        pubsub.subscribe(client, kind, [name])
+def test_slow_flush_of_several_messages_delays_the_next_one() -> None:
+    clock, loop = Mock(), Mock()
+    clock.now_s.side_effect = [0.0, 0.002, 0.003, 0.004, 0.004]
+    pubsub, listener = PubSub(nullcontext(), clock, loop), Mock(protocol=2)
+    subscribe(pubsub, listener, SubscriptionKind.CHANNEL, [b"a"])
+    pushes_counts = []
 
-    pubsub.disconnect_subscribers(b"__key")
+    for _ in range(3):
+        pubsub.publish((SubscriptionKind.CHANNEL, b"a", b"1"))
+        pubsub.publish((SubscriptionKind.CHANNEL, b"a", b"2"))
+        pubsub.flush_soon()
+        pushes_counts.append(listener.push.call_count)
 
-    assert [name for name, each in clients.items() if each.socket.disconnect.called] == concerned
+    assert pushes_counts == [2, 2, 3]
+    loop.call_at().reschedule.assert_called_once_with(0.004)
 
 
 def test_shard_channels_are_separate_from_channels_and_patterns(pubsub: PubSub) -> None:
     listener = Listener()
-    pubsub.subscribe(listener, SubscriptionKind.CHANNEL, [b"a"])
-    pubsub.subscribe(listener, SubscriptionKind.PATTERN, [b"*"])
-    pubsub.subscribe(listener, SubscriptionKind.SHARD, [b"a"])
+    subscribe(pubsub, listener, SubscriptionKind.CHANNEL, [b"a"])
+    subscribe(pubsub, listener, SubscriptionKind.PATTERN, [b"*"])
+    subscribe(pubsub, listener, SubscriptionKind.SHARD, [b"a"])
 
-    assert pubsub.publish(b"a", b"x", SubscriptionKind.SHARD) == 1
+    assert publish(pubsub, b"a", b"x", SubscriptionKind.SHARD) == 1
     assert listener.heard[2:] == ["ssubscribe a :1", "smessage a x"]
 
 
 def test_removed_subscriber_leaves_no_subscriptions_behind(pubsub: PubSub) -> None:
     listener, other = Listener(), Listener(3)
     for kind in SubscriptionKind:
-        pubsub.subscribe(listener, kind, [b"a", b"b"])
-    pubsub.subscribe(other, SubscriptionKind.PATTERN, [b"a"])
+        subscribe(pubsub, listener, kind, [b"a", b"b"])
+    subscribe(pubsub, other, SubscriptionKind.PATTERN, [b"a"])
 
     pubsub.remove_subscriber(listener)
     pubsub.remove_subscriber(listener)
@@ -103,7 +116,7 @@ def test_removed_subscriber_leaves_no_subscriptions_behind(pubsub: PubSub) -> No
     assert not pubsub.is_subscribed(listener)
     assert [pubsub.names(kind) for kind in SubscriptionKind] == [[], [b"a"], []]
     pubsub.unsubscribe(other, SubscriptionKind.PATTERN)
-    assert pubsub.publish(b"a", b"x") == 0
+    assert publish(pubsub, b"a", b"x") == 0
 
 
 def test_subscribe_is_refused_above_the_size_limit_for_channel_names(
@@ -113,13 +126,13 @@ def test_subscribe_is_refused_above_the_size_limit_for_channel_names(
     monkeypatch.setattr("kvstore.node.feeds.pubsub.NAMES_BYTES_MAX", 500)
     listener = Listener()
     for _ in range(100):
-        pubsub.subscribe(listener, SubscriptionKind.CHANNEL, [b"a"])
-        pubsub.subscribe(listener, SubscriptionKind.PATTERN, [b"b"])
+        subscribe(pubsub, listener, SubscriptionKind.CHANNEL, [b"a"])
+        subscribe(pubsub, listener, SubscriptionKind.PATTERN, [b"b"])
         pubsub.unsubscribe(listener, SubscriptionKind.PATTERN, [b"b"])
 
     with pytest.raises(TooLargeError):
-        pubsub.subscribe(
-            listener, SubscriptionKind.PATTERN, [b"%d" % number for number in range(10)]
+        subscribe(
+            pubsub, listener, SubscriptionKind.PATTERN, [b"%d" % number for number in range(10)]
         )
 
 

@@ -82,6 +82,7 @@ def fill(store):
     write(store, b"DELIVER", delivery, b"BLPOP", b"q", b"0")
     write_lines(store, "PEXPIRE q 9000", "RENAME q renamed")
     write_lines(store, "SESSION OPEN 7", "SESSION DO 7 1 1 INCR n", "JOB name text")
+    write_lines(store, "SUBSCRIBER ADD i 0 1 owner 1 :a p:* s:a", "SUBSCRIBER ADD j 0 1 other 0 :a")
     tagged = Envelope(batch_tag=BatchTag(9, 1, 0, 0, 0)), [b"INCR", b"n"]
     apply_one(store, encode_batch(NOW, [tagged]))
     for name, text in {

@@ -1,0 +1,161 @@
+"""``SubscriberProposals``: proposes this node's changes to the table of subscriptions.
+
+Rule 1: one proposal is in flight at a time. The commands that arrive meanwhile share the next one,
+so thousands of clients that subscribe or leave at once need few log entries.
+
+Rule 2: a command is repeated until it is committed or withdrawn. That is safe, because the table
+ignores duplicates (``kvstore/store/state/subscriptions.py``).
+
+Rule 3: a subscriber has at most one command in the queue, which bounds the queue's size.
+
+On the primary, this module also drops the subscribers of processes that are gone. Any thread.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from itertools import islice
+from typing import Final
+
+from kvstore.node.persistence.state_machine import StoreMachine
+from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
+from kvstore.store.state.entry_payload import NO_ENVELOPE, Write
+from kvstore.store.state.subscriptions import Action, SubscriberCommand
+from raft.core.errors import AskAgainError, NoSpaceError, RaftError
+from raft.node import RaftNode
+from raft.requests.pending import PendingRequest
+
+COMMANDS_MAX: Final = 1000  # in one proposal
+# After its connection has ended, a resumable subscriber stays in the table for this long, so that
+# it can continue at another node. PUBLISH counts it meanwhile.
+LINGER_S: Final = 5.0
+
+Propose = Callable[[Sequence[Write], Callable[[PendingRequest], None]], None]
+
+
+class SubscriberProposals:
+    """A queue of SUBSCRIBER commands, which are proposed in batches."""
+
+    def __init__(
+        self,
+        node: RaftNode,
+        machine: StoreMachine,
+        propose: Propose,
+        defer_if_closed: Callable[[Callable[[], None]], bool],
+    ) -> None:
+        """``defer_if_closed(call)`` queues ``call`` and returns True while scripts block writes."""
+        self._node, self._machine = node, machine
+        self._propose, self._defer_if_closed = propose, defer_if_closed
+        self.owner = f"{node.identity.member_id} {node.boot_id}".encode()
+        self.last_error: RaftError | None = None  # the outcome of the last proposal
+        # Called with the commands that a full disk has refused. They stay in the queue.
+        self.on_full_disk: Callable[[Sequence[SubscriberCommand]], None] = lambda _: None
+        # Guards the three fields below. Nothing else is locked while it is held.
+        self._lock = threading.Lock()
+        # The commands that are not known to be committed, by subscriber id and attempt.
+        self._queue: dict[tuple[bytes, int], SubscriberCommand] = {}
+        self._is_busy = False  # A proposal is scheduled or in flight.
+        self._lingering: deque[tuple[float, bytes, int]] = deque()  # (since, id, attempt)
+        # Only ``cron`` uses these two. When this node last lacked a primary, and since when it has
+        # known each owner to be gone, as the primary.
+        self._leaderless_s = 0.0
+        self._gone_since_s: dict[bytes, float] = {}
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._queue
+
+    def submit(self, command: SubscriberCommand) -> None:
+        """Queue a command, in place of any earlier one of the same subscriber and attempt."""
+        with self._lock:
+            self._queue[command.id, command.attempt] = command
+        self._schedule()
+
+    def drop(self, id_: bytes, attempt: int, *, lingers: bool = False) -> None:
+        """Withdraw a subscriber's command, and remove the subscriber from the table.
+
+        If a command in flight adds the subscriber later, this must be called again.
+        """
+        with self._lock:
+            self._queue.pop((id_, attempt), None)
+            row = self._machine.store.subscriptions.rows.get(id_)
+            if row is None or row.attempt != attempt:
+                return
+            if lingers:
+                self._lingering.append((self._node.clock.now_s(), id_, attempt))
+                return
+        self.submit(SubscriberCommand(Action.DROP, id_, attempt))
+
+    def _schedule(self) -> None:
+        with self._lock:
+            if self._is_busy or not self._queue:
+                return
+            self._is_busy = True
+        self._node.call_soon(self._propose_queued)
+
+    def _propose_queued(self) -> None:
+        if self._defer_if_closed(self._propose_queued):
+            return
+        with self._lock:
+            # Proposing may take the store lock, which is held for long while a snapshot loads.
+            if not self._queue or self._machine.is_loading:
+                self._is_busy = False
+                return
+            commands = [*islice(self._queue.values(), COMMANDS_MAX)]
+        writes: list[Write] = [(NO_ENVELOPE, each.encode()) for each in commands]
+        try:
+            self._propose(writes, lambda pending: self._on_outcome(commands, pending.error))
+        except RaftError as error:
+            self._on_outcome(commands, error)
+
+    def _on_outcome(self, commands: Sequence[SubscriberCommand], error: RaftError | None) -> None:
+        with self._lock:
+            self._is_busy, self.last_error = False, error
+            for command in commands if error is None else ():
+                if self._queue.get(key := (command.id, command.attempt)) is command:
+                    del self._queue[key]
+        if isinstance(error, NoSpaceError):
+            self.on_full_disk(commands)
+        # After most errors, the next ``cron`` tries again.
+        if error is None or isinstance(error, AskAgainError):
+            self._schedule()
+
+    # ---- Thread server-cron ----
+
+    @property
+    def needs_cron(self) -> bool:
+        return bool(self._queue or self._lingering)
+
+    def cron(self) -> None:
+        """Drop the subscribers whose time is up, and repeat a proposal that has failed."""
+        now_s = self._node.clock.now_s()
+        if not self._node.has_leader:
+            self._leaderless_s = now_s  # No subscriber can resume now, so the wait begins anew.
+        while (
+            self._lingering and max(self._lingering[0][0], self._leaderless_s) + LINGER_S <= now_s
+        ):
+            _, id_, attempt = self._lingering.popleft()
+            self.drop(id_, attempt)
+        self._drop_subscribers_of_gone_owners(now_s)
+        self._schedule()
+
+    def _drop_subscribers_of_gone_owners(self, now_s: float) -> None:
+        """On the primary, drop the subscribers that have had their time to find another node.
+
+        An owner that is only cut off closes their connections when it applies that.
+        """
+        table = self._machine.store.subscriptions
+        before, self._gone_since_s = self._gone_since_s, {}
+        for owner, ids in table.ids_by_owner.copy().items() if self._node.is_leader else ():
+            is_running = self._node.peers.is_process_running(*owner.decode().split(" "))
+            if is_running:
+                continue
+            since_s = self._gone_since_s[owner] = before.get(owner, now_s)
+            is_overdue = now_s - since_s >= FAILOVER_TIMEOUT_S
+            has_exited = is_running is False
+            for id_ in ids.copy() if (is_overdue or has_exited) and self.is_empty else ():
+                row = table.rows.get(id_)
+                if row and row.owner == owner and (is_overdue or not row.is_resumable):
+                    self.drop(id_, row.attempt)

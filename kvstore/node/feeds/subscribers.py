@@ -1,0 +1,524 @@
+"""``Subscribers``: gives each of this node's subscriptions its place in the log.
+
+Every node applies the same messages in the same order. So what a subscriber gets is defined by two
+places in the log: where it has subscribed, and where it has unsubscribed.
+
+Rule 1: a subscription begins when this node applies its SUBSCRIBER command
+(``kvstore/store/state/subscriptions.py``). The confirmation is pushed at that moment.
+
+Rule 2: a subscriber whose connection is open has missed nothing. This node closes it after a
+snapshot, or when the table has lost the subscriber or given it to another connection.
+
+Rule 3: a *resumable* subscriber (ONCE POSITIONS) is told its ``Position`` before each change, and
+now and then. It counts the messages that it reads after that. With both, it can continue at any
+node (ONCE RESUBSCRIBE). A node that can't prove that it has all later messages refuses.
+
+Two kinds of subscriptions stay outside the log: those to Sentinel's events, which must work without
+a majority, and those below LOGGED_MESSAGES_LEVEL.
+
+One lock guards this class and ``PubSub``. The store lock must not be taken while it is held. See
+docs/adr/0057.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import secrets
+import threading
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from kvstore.errors import BadRequestError, ChangesGoneError, KVError, NoPrimaryError, from_raft
+from kvstore.node.feeds.message_backlog import MessageBacklog
+from kvstore.node.feeds.pubsub import Message, PubSub, Subscriber
+from kvstore.node.feeds.subscriber_proposals import SubscriberProposals
+from kvstore.node.persistence.state_machine import StoreMachine
+from kvstore.protocol.glob_patterns import Matcher
+from kvstore.protocol.keyless_command_checks import CHANNEL_BYTES_MAX
+from kvstore.protocol.keyspace_events import event_messages
+from kvstore.protocol.resp import OK_LINE
+from kvstore.protocol.subscription_kind import Subscription, SubscriptionKind
+from kvstore.store.data.engine.execution_context import PublishedMessage
+from kvstore.store.state.local.apply_observers import AppliedChanges, ApplyObserver, PubSubEvent
+from kvstore.store.state.subscriptions import (
+    Action,
+    SubscriberChange,
+    SubscriberCommand,
+    SubscriberRow,
+)
+from kvstore.version import LOGGED_MESSAGES_LEVEL
+from raft.core.errors import NoSpaceError
+from raft.node import RaftNode
+
+COMMIT_WAIT_S: Final = 5.0  # how long a client waits for the commit of its change
+LEAVE_WAIT_S: Final = 0.5  # the same for QUIT and RESET, which must work without a majority
+# Resumable subscribers get a new position after this many messages for each of them, plus
+# POSITION_MESSAGES_MIN, or once a quarter of the backlog has turned over. An older position would
+# make a replay slow, or fall out of the other nodes' backlogs.
+POSITION_MESSAGES_EACH: Final = 16
+POSITION_MESSAGES_MIN: Final = 4096
+# The channels on which each node publishes by itself, and the patterns that libraries use for them.
+_LOCAL_NAME: Final = re.compile(
+    rb"(\[-\+\]|[-+])(switch-master|[so]down|sentinel|(slave|replica)(-reconf-done)?)"
+    rb"|switch-master|__redis__:invalidate"
+)
+_POSITION: Final = re.compile(rb"([\da-f]{32})-(\d{1,19})-(\d{1,9})")
+_STOPPING_REPLY: Final = b"-RESUME this node is stopping: continue with ONCE RESUME elsewhere\r\n"
+
+
+class Position(NamedTuple):
+    """A subscriber's place in the log. Clients treat it as an opaque token."""
+
+    secret: bytes  # With the name of the subscriber's user, it gives the subscriber's id.
+    next_index: int  # The subscriber has been sent the messages of all earlier entries.
+    unlogged_count: int = 0  # This many of the next messages are not from the log.
+
+    def encode_frame(self) -> bytes:
+        return b"+POSITION %b-%d-%d\r\n" % self
+
+    @classmethod
+    def parse(cls, text: bytes) -> Position:
+        """Parse the token of a frame. Raises BadRequestError."""
+        if (found := _POSITION.fullmatch(text)) is None:
+            raise BadRequestError("invalid position: use the last one that a node has sent")
+        return cls(found[1], int(found[2]), int(found[3]))
+
+
+@dataclass(eq=False)
+class _Change:
+    """A client's request that waits for its place in the log."""
+
+    action: Action  # ADD, REMOVE, or TAKE for a subscriber that resumes
+    subscriptions: Sequence[Subscription]
+    matchers: Mapping[bytes, Matcher] = field(default_factory=dict)
+    next_index: int = 0  # for TAKE: the replay begins with this entry
+    skipped_count: int = 0  # for TAKE: the client has read this many messages of the replay
+    error: KVError | None = None
+    done: threading.Event = field(default_factory=threading.Event)
+
+
+@dataclass(eq=False)
+class _Registration:
+    """A local client that is in the table of subscriptions, or is about to be."""
+
+    client: Subscriber
+    secret: bytes
+    is_resumable: bool
+    attempt: int = 0
+    id: bytes = field(init=False)
+    serial: int = 0  # that of its latest command
+    is_in_table: bool = False  # Its latest command is applied.
+    change: _Change | None = None
+
+    def __post_init__(self) -> None:
+        # Another user who learns the secret gets another id, and so can't take this subscriber.
+        self.id = hashlib.sha256(self.secret + self.client.user_name).hexdigest()[:32].encode()
+
+
+class Subscribers(ApplyObserver):
+    """Runs SUBSCRIBE and its kin through the log, and delivers the log's messages."""
+
+    def __init__(
+        self, node: RaftNode, machine: StoreMachine, proposals: SubscriberProposals, bytes_max: int
+    ) -> None:
+        """``bytes_max`` limits the backlog."""
+        self._node, self._machine, self.proposals = node, machine, proposals
+        self._lock = threading.RLock()
+        self.pubsub = PubSub(self._lock, node.clock, node.loop)
+        self.backlog = MessageBacklog(bytes_max, machine.store.applied_index + 1)
+        self._by_client: dict[Subscriber, _Registration] = {}
+        self._by_id: dict[bytes, _Registration] = {}
+        self._resumable: dict[Subscriber, _Registration] = {}  # those that have got a position
+        # The clients that have subscribed below LOGGED_MESSAGES_LEVEL, as an ordered set.
+        self._unlogged: dict[Subscriber, None] = {}
+        self._leaving: dict[bytes, threading.Event] = {}  # by id: see ``leave``
+        # The last entry whose messages were all delivered, and the last of which any were.
+        self._finished_index = self._started_index = 0
+        self._positions_at = 0, 0  # the backlog's totals when all subscribers last got a position
+        # Whether the backlog has begun anew, so that the positions of all nodes' subscribers may be
+        # too old for it.
+        self._needs_mark = True
+        proposals.on_full_disk = self._wake_waiters
+        machine.add_observer(self)
+
+    # ---- A client's thread ----
+
+    def needs_log(self, client: Subscriber, names: Iterable[bytes]) -> bool:
+        """Whether a subscription to these names belongs in the table."""
+        is_local = not (client.wants_positions or client in self._by_client)
+        return not (is_local and all(map(_LOCAL_NAME.fullmatch, names)))
+
+    @property
+    def has_table(self) -> bool:
+        return self._machine.level >= LOGGED_MESSAGES_LEVEL
+
+    def is_registered(self, client: Subscriber) -> bool:
+        """Whether the client gets its messages from the log, so that an outage only delays them."""
+        return client in self._by_client
+
+    def subscribe(
+        self,
+        client: Subscriber,
+        subscriptions: Sequence[Subscription],
+        check_permissions: Callable[[], None],
+    ) -> None:
+        """Add subscriptions, and wait until they are confirmed. Raises KVError.
+
+        ``check_permissions`` is called once ``list_subscriptions`` has the new ones.
+        """
+        change = _Change(Action.ADD, subscriptions, self.pubsub.prepare(client, subscriptions))
+        with self._lock:
+            if not self.has_table:
+                self.pubsub.subscribe(client, subscriptions, change.matchers)
+                self._unlogged[client] = None
+                return
+            registration = self._by_client.get(client) or self._register(client)
+            registration.change = change
+        check_permissions()
+        self._commit(registration, change)
+
+    def unsubscribe(
+        self, client: Subscriber, kind: SubscriptionKind, names: Sequence[bytes]
+    ) -> None:
+        """End these subscriptions, or all of this kind, and wait until that is confirmed."""
+        with self._lock:
+            own = self.pubsub.list_names(client, kind)
+            registration = self._by_client.get(client)
+            if registration is None or not any(name in own for name in names or own):
+                self.pubsub.unsubscribe(client, kind, names)
+                return
+            change = _Change(Action.REMOVE, [(kind, name) for name in names or own])
+            registration.change = change
+        self._commit(registration, change)
+
+    def resume(
+        self,
+        client: Subscriber,
+        position: Position,
+        read_count: int,
+        attempt: int,
+        subscriptions: Sequence[Subscription],
+        check_permissions: Callable[[], None],
+    ) -> None:
+        """Take over a subscriber that has read ``read_count`` messages after ``position``.
+
+        The client gets OK, and then the messages that it has missed. Raises KVError.
+        """
+        change = _Change(Action.TAKE, subscriptions, self.pubsub.prepare(client, subscriptions))
+        change.next_index = position.next_index
+        change.skipped_count = max(0, read_count - position.unlogged_count)
+        registration = _Registration(client, position.secret, True, attempt, change=change)
+        with self._lock:
+            if not self.has_table or position.next_index < self.backlog.first_index:
+                raise _gone("lacks the messages since this position")
+            if (earlier := self._by_id.get(registration.id)) is not None:
+                if earlier.attempt >= attempt:
+                    raise _gone("has seen a later attempt")
+                self._close(earlier, "it has continued on another connection", lingers=True)
+            self._by_client[client] = self._by_id[registration.id] = registration
+        check_permissions()
+        self._commit(registration, change)
+
+    def _register(self, client: Subscriber) -> _Registration:
+        self._unlogged.pop(client, None)
+        registration = _Registration(client, secrets.token_hex(16).encode(), client.wants_positions)
+        self._by_client[client] = self._by_id[registration.id] = registration
+        return registration
+
+    def _commit(self, registration: _Registration, change: _Change) -> None:
+        """Propose a change, and wait until it is applied. Raises KVError."""
+        with self._lock:
+            if registration.change is change:
+                self._submit(registration)
+        clock = self._node.clock
+        clock.wait_until(clock.now_s() + COMMIT_WAIT_S, change.done.wait)
+        with self._lock:
+            if registration.change is change:
+                self._give_up(registration, change)
+        if change.error is not None:
+            raise change.error
+
+    def _submit(self, registration: _Registration) -> None:
+        """Queue the command that makes the table agree with the client and its change."""
+        client, change = registration.client, registration.change
+        if change is not None and (registration.is_in_table or change.action is Action.TAKE):
+            action, subscriptions = change.action, change.subscriptions
+        else:
+            action, subscriptions = Action.SET, self.list_subscriptions(client)
+            if change is not None and change.action is Action.REMOVE:
+                removed = set(change.subscriptions)
+                subscriptions = [each for each in subscriptions if each not in removed]
+        registration.serial += 1
+        registration.is_in_table = False
+        version = registration.id, registration.attempt, registration.serial
+        owner, is_resumable = self.proposals.owner, registration.is_resumable
+        self.proposals.submit(
+            SubscriberCommand(action, *version, owner, is_resumable, subscriptions)
+        )
+
+    def _wake_waiters(self, commands: Iterable[SubscriberCommand]) -> None:
+        """Make the clients of these commands give up at once."""
+        for registration in filter(None, (self._by_id.get(each.id) for each in commands)):
+            if (change := registration.change) is not None:
+                change.done.set()
+
+    def _give_up(self, registration: _Registration, change: _Change) -> None:
+        """End a change that was not committed in time. An UNSUBSCRIBE succeeds all the same."""
+        client, registration.change = registration.client, None
+        if change.action is Action.REMOVE:
+            self._confirm_removal(client, change)
+        else:
+            error = self.proposals.last_error
+            change.error = (
+                from_raft(error)
+                if isinstance(error, NoSpaceError)
+                else NoPrimaryError("a subscription needs a majority of the nodes: try again")
+            )
+        if self.pubsub.is_subscribed(client):
+            self._submit(registration)
+        else:
+            self._unregister(registration, lingers=registration.attempt > 0)
+
+    def list_subscriptions(self, client: Subscriber) -> list[Subscription]:
+        """Return the client's subscriptions, including those that wait for their commit."""
+        with self._lock:
+            own = [
+                (k, name) for k in SubscriptionKind for name in self.pubsub.list_names(client, k)
+            ]
+            registration = self._by_client.get(client)
+            change = registration.change if registration else None
+            if change is not None and change.action is not Action.REMOVE:
+                own += change.subscriptions
+            return own
+
+    def remove(self, client: Subscriber, *, may_resume: bool) -> None:
+        """End all of a client's subscriptions, without confirmations and without waiting."""
+        with self._lock:
+            self.pubsub.remove_subscriber(client)
+            self._unlogged.pop(client, None)
+            if (registration := self._by_client.get(client)) is not None:
+                self._unregister(registration, lingers=may_resume)
+
+    def leave(self, client: Subscriber) -> None:
+        """Like ``remove``, but wait briefly until PUBLISH no longer counts the client."""
+        with self._lock:
+            if (registration := self._by_client.get(client)) is None:
+                return
+            self.remove(client, may_resume=False)
+            if registration.id not in self._machine.store.subscriptions.rows:
+                return
+            dropped = self._leaving[registration.id] = threading.Event()
+        clock = self._node.clock
+        clock.wait_until(clock.now_s() + LEAVE_WAIT_S, dropped.wait)
+        self._leaving.pop(registration.id, None)
+
+    def _unregister(self, registration: _Registration, *, lingers: bool) -> None:
+        del self._by_client[registration.client], self._by_id[registration.id]
+        self._resumable.pop(registration.client, None)
+        lingers &= registration.is_resumable
+        self.proposals.drop(registration.id, registration.attempt, lingers=lingers)
+
+    def _close(self, registration: _Registration, reason: str, *, lingers: bool = False) -> None:
+        """Disconnect a client that would miss messages. A resumable one may try another node."""
+        self.pubsub.flush()
+        registration.client.socket.disconnect(reason, on_purpose=False)
+        self._unregister(registration, lingers=lingers)
+        if (change := registration.change) is not None:
+            registration.change, change.error = None, NoPrimaryError(reason)
+            change.done.set()
+
+    # ---- The thread that applies entries ----
+
+    def on_applied(self, changes: AppliedChanges) -> None:
+        """Deliver the messages and keyspace events of the applied entries."""
+        if not changes.events:
+            return
+        store = self._machine.store
+        with self._lock:
+            for index, events in changes.events_by_entry():
+                if events:
+                    self._deliver_entry(index, events, changes.event_classes)
+                    self._started_index = index
+            self._finished_index = store.applied_index
+            if not store.subscriptions.resumable_count:
+                self.backlog.clear(store.applied_index + 1)
+            elif self._are_positions_due() and (next_index := self._find_next_index()):
+                self._send_positions(next_index)
+            self.pubsub.flush_soon()
+
+    def _deliver_entry(
+        self,
+        index: int,
+        events: Iterable[PubSubEvent],
+        classes: str,
+    ) -> None:
+        # The table is as the whole batch of entries has left it. That is enough, because a
+        # subscriber can resume only if it has been in the table all the time.
+        table, pubsub = self._machine.store.subscriptions, self.pubsub
+        kept: list[Message] = []
+        for event in events:
+            if isinstance(event, PublishedMessage):
+                pubsub.publish(event)
+                kept.append(event)
+            elif isinstance(event, SubscriberChange):
+                # These commands precede all messages of their entry.
+                self._on_command(index, *event)
+            elif pubsub.has_subscribers or table.wants_events_count:
+                for channel, text in event_messages([event], classes):
+                    if len(channel) <= CHANNEL_BYTES_MAX:
+                        pubsub.publish(message := (SubscriptionKind.CHANNEL, channel, text))
+                        if table.wants_events_count:
+                            kept.append(message)
+        if kept and table.resumable_count:
+            self.backlog.add(index, kept)
+
+    def _on_command(
+        self, index: int, command: SubscriberCommand, row: SubscriberRow | None
+    ) -> None:
+        """React to a SUBSCRIBER command of any node, which has left the subscriber with ``row``."""
+        registration = self._by_id.get(command.id)
+        if command.action is Action.MARK:
+            self._send_positions(index)
+        elif registration is None:
+            if row is None and (dropped := self._leaving.get(command.id)):
+                dropped.set()
+            if row is not None and row.owner == self.proposals.owner:
+                self.proposals.drop(command.id, row.attempt, lingers=row.is_resumable)
+        elif row is not None and row.attempt > registration.attempt:
+            self._close(registration, "it has continued on another connection")
+        elif command.attempt != registration.attempt:
+            pass
+        elif command.action is Action.DROP:
+            self._close(registration, "the primary has taken this node for dead")
+        elif command.serial == registration.serial and not registration.is_in_table:
+            self._on_registered(index, registration, row)
+
+    def _on_registered(
+        self, index: int, registration: _Registration, row: SubscriberRow | None
+    ) -> None:
+        """Carry out a client's change, because its command is applied."""
+        client, change = registration.client, registration.change
+        registration.is_in_table, registration.change = True, None
+        if change is not None and change.action is Action.TAKE:
+            change.error = self._replay(client, change, row)
+        if registration.is_resumable and (change is None or change.error is None):
+            self.pubsub.push(client, Position(registration.secret, index).encode_frame())
+            self._resumable[client] = registration
+        if change is None:
+            return
+        if change.action is Action.ADD:
+            self.pubsub.subscribe(client, change.subscriptions, change.matchers)
+        elif change.action is Action.REMOVE:
+            self._confirm_removal(client, change)
+        if not self.pubsub.is_subscribed(client):
+            self._unregister(registration, lingers=True)
+        change.done.set()
+
+    def _confirm_removal(self, client: Subscriber, change: _Change) -> None:
+        names = [name for _, name in change.subscriptions]
+        self.pubsub.unsubscribe(client, change.subscriptions[0][0], names)
+
+    def _replay(
+        self, client: Subscriber, change: _Change, row: SubscriberRow | None
+    ) -> KVError | None:
+        """Subscribe a client that resumes, and send it what it has missed. Return any refusal."""
+        if row is None or row.owner != self.proposals.owner or change.next_index < row.first_index:
+            return _gone("does not know this subscriber")
+        missed = self.backlog.list_from(change.next_index)
+        if missed is None or not self.pubsub.attach(
+            client, change.subscriptions, change.matchers, OK_LINE, missed, change.skipped_count
+        ):
+            return _gone("lacks the messages since this position")
+        return None
+
+    def on_state_replaced(self) -> None:
+        """Disconnect the subscribers, because this node has skipped entries."""
+        reason, store = "it may have missed messages", self._machine.store
+        with self._lock:
+            for registration in [*self._by_client.values()]:
+                self._close(registration, reason, lingers=True)
+            for client in filter(self.pubsub.is_subscribed, self._unlogged):
+                client.socket.disconnect(reason, on_purpose=False)
+            self._unlogged.clear()
+            table = store.subscriptions
+            for id_ in table.ids_by_owner.get(self.proposals.owner, ()):
+                row = table.rows[id_]
+                self.proposals.drop(id_, row.attempt, lingers=row.is_resumable)
+            self.backlog.clear(store.applied_index + 1)
+            self._needs_mark = True
+
+    # ---- Positions ----
+
+    def _find_next_index(self) -> int:
+        """Return the first entry whose messages are undelivered, or 0 in the middle of an entry."""
+        index = max(self._finished_index, self._machine.notified_index)
+        return index + 1 if index >= self._started_index else 0
+
+    def _are_positions_due(self) -> bool:
+        backlog, (count, size_bytes) = self.backlog, self._positions_at
+        count_max = POSITION_MESSAGES_MIN + POSITION_MESSAGES_EACH * len(self._resumable)
+        return (
+            backlog.added_count - count > count_max
+            or backlog.added_bytes - size_bytes > backlog.bytes_max // 4
+        )
+
+    def _send_positions(self, next_index: int) -> None:
+        self._positions_at = self.backlog.added_count, self.backlog.added_bytes
+        for client, registration in self._resumable.items():
+            self.pubsub.push(client, Position(registration.secret, next_index).encode_frame())
+
+    # ---- Any thread ----
+
+    def publish_unlogged(self, message: Message) -> int:
+        """Deliver a message that is not in the log, and return the number of receivers.
+
+        No other node could replay it, so a position tells each resumable subscriber of it.
+        """
+        with self._lock:
+            next_index = self._find_next_index()
+            counts = self.pubsub.count_copies(message) if self._resumable else {}
+            for client, count in counts.items():
+                if (registration := self._resumable.get(client)) is None:
+                    continue
+                if next_index:
+                    position = Position(registration.secret, next_index, count)
+                    self.pubsub.push(client, position.encode_frame())
+                else:
+                    self._close(registration, "its position is unknown", lingers=True)
+            count = self.pubsub.publish(message)
+            self.pubsub.flush_soon()
+            return count
+
+    def can_resume(self, client: Subscriber) -> bool:
+        return client in self._resumable
+
+    def release(self, client: Subscriber) -> bool:
+        """Tell a subscriber to continue at another node. Return False if that has to wait."""
+        with self._lock:
+            registration, next_index = self._resumable.get(client), self._find_next_index()
+            if registration is None or registration.change is not None or not next_index:
+                return False
+            frame = Position(registration.secret, next_index).encode_frame()
+            self.pubsub.detach(client, frame + _STOPPING_REPLY)
+            return True
+
+    # ---- Thread server-cron ----
+
+    def cron(self) -> None:
+        """Propose the commands for which no client waits."""
+        if self._unlogged and self.has_table:
+            with self._lock:
+                for client in [*filter(self.pubsub.is_subscribed, self._unlogged)]:
+                    self._submit(self._register(client))
+                self._unlogged.clear()
+        if self._needs_mark and self._node.internal.has_caught_up_once:
+            self._needs_mark = False
+            if self._machine.store.subscriptions.resumable_count:
+                self.proposals.submit(SubscriberCommand(Action.MARK, b""))
+        self.proposals.cron()
+
+
+def _gone(reason: str) -> ChangesGoneError:
+    return ChangesGoneError(f"this node {reason}: try another, or subscribe again")
