@@ -50,7 +50,7 @@ DIFFERENCES: Final = (
     ),
     Difference(
         _NO_SPACE,
-        (f"(MULTI|{_WITHOUT_SHEBANG}): (read|delete|delete, publish){_QUEUED}",),
+        (f"(MULTI|{_WITHOUT_SHEBANG}): (read|delete){_QUEUED}",),
         ALLOWED,
         "a transaction that adds nothing runs, but for Celery's acknowledgment; Redis 7.0 queues "
         "no command at all at full memory",
@@ -98,10 +98,22 @@ DIFFERENCES: Final = (
         "allow-oom is about memory: it does not lift the disk's alarm for a script's first write",
     ),
     Difference(
+        MEMORY,
+        (f"(MULTI|{_WITHOUT_SHEBANG}): delete, publish{_QUEUED}",),
+        ALLOWED,
+        "a message takes no memory; Redis 7.0 queues no command at all at full memory",
+    ),
+    Difference(
         (DISK_LOW,),
-        ("S?PUBLISH .*", f"(MULTI|MULTI EVAL EVAL|MULTI command EVAL): delete, publish{_QUEUED}"),
+        (f"MULTI EVAL: delete, publish{_QUEUED}",),
+        ALLOWED,
+        "a script that drains a queue may announce that",
+    ),
+    Difference(
+        (DISK_LOW,),
+        ("S?PUBLISH .*",),
         REFUSED,
-        "a message takes space in the log; only a script that has deleted something may send one",
+        "a message takes space in the log",
     ),
     Difference(
         (DISK_FULL,),
