@@ -121,7 +121,7 @@ def batch_of(
         turn.step_reports.append([StepReport(0, len(writes), False)])
         turn.replies.append(cast("Sequence[Reply]", DONE))
         turn.writes.append([*writes])
-        turn.messages.append([*messages])
+        turn.broadcasts.append([*messages])
     return turn
 
 
