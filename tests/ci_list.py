@@ -93,6 +93,7 @@ IN_CI: Final = {
         kvstore/proxy/test_early_close.py
         kvstore/proxy/test_failures.py
         kvstore/proxy/test_library_retries.py
+        kvstore/proxy/test_subscribers.py
         kvstore/redis_client/test_failover.py
     """,
     "G12: a queued job is handed out, whichever node or worker dies": """

@@ -39,7 +39,7 @@ In reading order:
   ``delays.py`` adapts the timeouts, and ``silence.py`` tells a slow request from a dead connection.
 - ``connection.py`` searches for the next node. ``handshakes.py`` limits how many connections do so
   at once, and ``outage.py`` counts the failures and the time of that search.
-- ``tickets.py`` lets a subscriber continue after its node's planned stop.
+- ``subscriptions.py`` lets a subscriber continue on the next node without missing a message.
 - ``blocking.py`` runs the coroutines and the detector for the drivers with blocking I/O.
 - ``tls_sessions.py`` lets both drivers resume TLS sessions.
 """

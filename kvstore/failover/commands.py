@@ -51,10 +51,7 @@ KEYLESS: Final = NON_WRITING - KEY_READS
 # Commands without exactly-once protection. If one is resent after a failover, it may be executed
 # twice.
 _UNPROTECTED: Final = parse_names(
-    """
-    PUBLISH SPUBLISH ACL CONFIG FUNCTION BGREWRITEAOF BGSAVE SAVE CLUSTER FAILOVER HANDOVER MEMBER
-    SENTINEL
-    """
+    "ACL CONFIG FUNCTION BGREWRITEAOF BGSAVE SAVE CLUSTER FAILOVER HANDOVER MEMBER SENTINEL"
 )
 # Subcommands of CLIENT and SCRIPT for which the cluster does not detect a retry. Resending one
 # after a failover risks executing it twice.
@@ -67,10 +64,6 @@ BLOCKING: Final = BLOCKING_POPS | STREAM_READS | parse_names("WAIT WAITAOF")
 # timeout of this size or more is left as it is, because the node may have to refuse it as out of
 # range.
 _TIMEOUT_S_MAX: Final = 1e9
-# Each ``$`` in a blocking XREAD is replaced by the stream's last id, so that a failover skips no
-# entry. Looking up one id costs a round trip. So an XREAD with more than this many ``$`` arguments
-# is sent unchanged, and fails if its connection is lost.
-STREAMS_MAX: Final = 16
 
 
 def is_unrepeatable_admin_command(request: Request) -> bool:
@@ -90,7 +83,7 @@ def is_unrepeatable_admin_command(request: Request) -> bool:
 def is_harmed_by_a_move(request: Request) -> bool:
     """Whether it is unsafe to send this request again to another node.
 
-    A command such as PUBLISH could be executed twice. An XREAD with ``$`` would skip the entries
+    A command such as FAILOVER could be executed twice. An XREAD with ``$`` would skip the entries
     that were added between the two attempts.
     """
     name, data = request

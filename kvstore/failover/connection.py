@@ -16,7 +16,7 @@ Rule 4: a broken connection does not show that its node has failed, so the same 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, NoReturn
 
 from kvstore.failover.clock import now_s
 from kvstore.failover.commands import pack, unpack
@@ -27,6 +27,7 @@ from kvstore.failover.errors import (
     DeadConnectionError,
     GaveUpError,
     LinkError,
+    MessagesMissedError,
     NotServingError,
     RefusedError,
     ReplyError,
@@ -42,7 +43,7 @@ from kvstore.failover.nodes import cluster_id_of
 from kvstore.failover.outage import Deadline, Outage
 from kvstore.failover.session import FAILWATCH, HELLO
 from kvstore.failover.silence import Silence
-from kvstore.failover.tickets import ticket_request
+from kvstore.failover.subscriptions import POSITIONS
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
 
 _ID: Final = pack(b"ONCE", b"ID")
@@ -71,8 +72,6 @@ class FailoverConnection(Link):
         requests in flight. They have to be sent again on a new connection.
         """
         if is_interrupted_batch(error_reply):
-            if self._session.is_streaming:
-                self._session.ticket_request = ticket_request(error_reply)
             raise NotServingError(error_reply)
         if is_expired_batch(error_reply):
             self._session.requeue()
@@ -230,7 +229,7 @@ class FailoverConnection(Link):
             if session.is_in_write:
                 raise GaveUpError(outage.refusal) from outage.refusal
             raise outage.refusal
-        if session.awaits_reply:
+        if session.awaits_reply or session.subscriptions.is_subscribed:
             return
         if failure and self._cluster.has_sessions is False:
             raise failure
@@ -254,9 +253,9 @@ class FailoverConnection(Link):
         """
         session = self._session
         if (refusal := await self._say_hello(outage, deadline, settings)) is not None:
+            if session.subscriptions.is_subscribed:
+                self._refuse_subscriber(refusal, outage)
             await self._go_on_without_session(refusal, outage, deadline)
-            if session.ticket_request:
-                self._on_ticket_refused(refusal)
             return
         # Only a few connections may be connecting at once. Let the next one start now, because our
         # remaining steps may have to wait for an election.
@@ -268,10 +267,9 @@ class FailoverConnection(Link):
             # Resend MULTI and the queued commands. The replies need no check: if a command is
             # rejected, the node aborts the transaction, and the caller learns that from EXEC.
             await self._ask(batch, deadline, count)
-        if session.ticket_request:
-            await self._redeem_ticket(outage, deadline)
+        await self._resubscribe(outage, deadline)
         await self._resume_batch(deadline)
-        self._is_ready, session.ticket_request = True, b""
+        self._is_ready = True
 
     async def _resume_batch(self, deadline: Deadline) -> None:
         """Send the unanswered requests again, or queue them if they can't have written."""
@@ -282,25 +280,21 @@ class FailoverConnection(Link):
                     self._session.on_resume_expired()
                 raise LinkError(str(reply))  # the node closes the connection after this error
 
-    async def _redeem_ticket(self, outage: Outage, deadline: Deadline) -> None:
-        """Move our subscriptions to the newly connected node, without losing a message.
+    async def _resubscribe(self, outage: Outage, deadline: Deadline) -> None:
+        """Continue the subscriptions at the new node, with the first message that was not read."""
+        if request := self._session.subscriptions.resubscribe():
+            (reply,) = await self._ask(request, deadline)
+            if isinstance(reply, ReplyError):
+                if str(reply).startswith("UNKNOWN "):  # It was not committed in time.
+                    raise LinkError(str(reply))
+                self._refuse_subscriber(reply, outage)
 
-        The previous node gave us a ticket for this when it began to stop. If the new node refuses
-        the ticket, raise a LinkError to try another node, unless all have been tried.
-        """
-        (reply,) = await self._ask(self._session.ticket_request, deadline)
-        if isinstance(reply, ReplyError):
-            if not outage.has_tried_all:
-                raise LinkError(str(reply))
-            self._on_ticket_refused(reply)
-
-    def _on_ticket_refused(self, refusal: ReplyError) -> None:
-        """Give up on moving our subscriptions from a stopping node, because no node accepts them.
-
-        The subscriber may have missed messages. By default the connection goes on without its
-        subscriptions. A subclass may raise an error instead.
-        """
-        self._session.ticket_request = b""
+    def _refuse_subscriber(self, refusal: ReplyError, outage: Outage) -> NoReturn:
+        """Try another node, because this one can't continue the subscriptions, or else give up."""
+        outage.on_refusal(self._node)
+        if outage.have_all_refused:
+            raise MessagesMissedError(f"no node can continue the subscriptions: {refusal}")
+        raise LinkError(str(refusal))
 
     async def _say_hello(
         self, outage: Outage, deadline: Deadline, settings: Sequence[bytes]
@@ -312,7 +306,7 @@ class FailoverConnection(Link):
         the ``settings`` is raised. An error reply to ONCE HELLO is returned.
         """
         session, cluster = self._session, self._cluster
-        requests = [*settings, HELLO, _ID]
+        requests = [*settings, HELLO, _ID, POSITIONS]
         if not cluster.has_sessions:
             requests.append(_LEVEL_CHECK)
         # Tell the node which earlier connection sent our last write, so that a WAIT on this
@@ -331,7 +325,8 @@ class FailoverConnection(Link):
         for reply in replies[: len(settings)]:
             if isinstance(reply, ReplyError):
                 raise reply
-        hello, token, *others = replies[len(settings) :]
+        # A node that does not know ONCE POSITIONS sends no positions, so its error is ignored.
+        hello, token, _, *others = replies[len(settings) :]
         if isinstance(hello, ReplyError):
             return hello
         for reply in (token, *others):

@@ -61,6 +61,10 @@ class ConnectTimeoutError(GaveUpError):
     """Every node was tried, and the caller's connect timeout has expired."""
 
 
+class MessagesMissedError(GaveUpError):
+    """No node can continue a subscriber's messages without a gap."""
+
+
 class AbandonedError(GaveUpError):
     """A client of kv-proxy has sent EOF, and its requests would have to wait."""
 

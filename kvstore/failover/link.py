@@ -12,6 +12,9 @@ suspects a failure.
 Rule 3: a client blocked in BLPOP or the like leaves a node that cannot serve only once another node
 is known to serve. If the whole cluster is down, a failover would end in an error, so waiting is
 better.
+
+Rule 4: a subscriber can't tell a node that hangs from a quiet channel. So while it waits, it has
+the detector probe a silent node as often as a request would. One probe serves all subscribers.
 """
 
 from __future__ import annotations
@@ -104,12 +107,23 @@ class Link:
         self._unsent, self._session.token, self._silence = b"", b"", None
 
     def _is_listening(self) -> bool:
-        """Whether the connection receives pushed messages, some of which a failover would lose.
-
-        Such a connection is slower to fail over. It ignores failures that other connections have
-        found, and waits until a probe of its own fails.
-        """
+        """Whether the connection receives pushed messages."""
         return self._session.is_streaming
+
+    def _can_continue(self) -> bool:
+        """Whether another node can continue the pushed messages, if there are any, without a gap.
+
+        If not, the connection is slower to fail over. It ignores failures that other connections
+        have found, and waits until a probe of its own fails.
+        """
+        return self._session.subscriptions.can_continue and not self._session.state.is_tracking
+
+    def _would_miss_messages(self) -> bool:
+        return self._is_listening() and not self._can_continue()
+
+    @property
+    def _is_movable_subscriber(self) -> bool:
+        return self._session.subscriptions.is_subscribed and self._can_continue()
 
     def _is_safe_to_move(self) -> bool:
         """Whether this connection can fail over without executing a request twice or losing state.
@@ -213,10 +227,10 @@ class Link:
     def _may_fail_over_early(self) -> bool:
         """Whether this connection may leave a silent node before the full silence timeout.
 
-        That requires adaptive timeouts, another node to go to, and a request that should be
-        answered at once, unlike BLPOP.
+        That requires adaptive timeouts, another node to go to, and either a subscription or a
+        request that should be answered at once, unlike BLPOP.
         """
-        is_prompt = not (self._is_ready and self._session.is_blocked)
+        is_prompt = not (self._is_ready and self._session.is_blocked) or self._is_movable_subscriber
         return self._options.is_adaptive and is_prompt and len(self._cluster.nodes) > 1
 
     def _ask_early(self, waiting_since_s: float) -> None:
@@ -224,7 +238,11 @@ class Link:
         if self._node in self._cluster.balancers and self._own_address in self._cluster.nodes:
             self._use_node(self._own_address)
         if self._may_fail_over_early:
-            self._node.detector.ask_early(self._io_prober(), waiting_since_s)
+            detector = self._node.detector
+            if self._is_ready and self._session.is_blocked:
+                # No reply is overdue, however long a subscriber has waited for a message.
+                waiting_since_s = max(waiting_since_s, now_s() - detector.delays.probe_after_s)
+            detector.ask_early(self._io_prober(), waiting_since_s)
 
     def _on_silence(self, deadline: Deadline) -> None:
         """Handle a timeout of a read or write. A normal return means: keep waiting.
@@ -297,18 +315,17 @@ class Link:
         The list is empty while the current node can serve, and if the client can't be moved safely.
         """
         is_stuck = silence.is_answered and self._node.detector.unavailable_s < math.inf
-        if is_stuck and not self._is_listening() and self._is_safe_to_move():
+        if is_stuck and not self._would_miss_messages() and self._is_safe_to_move():
             return [node for node in self._cluster.nodes if node is not self._node]
         return []
 
     def _is_outdated(self) -> bool:
         """Whether the failure detector wants this node's connections, and so ours, to fail over.
 
-        Subscribers are exempt, because a failover may lose messages. A subscriber fails over only
-        after a probe of its own has failed.
+        A connection that would miss messages is exempt, and waits until a probe of its own fails.
         """
         node = self._node
-        if self._epoch is node.epoch or self._is_listening():
+        if self._epoch is node.epoch or self._would_miss_messages():
             return False
         return self._verdict_epoch is not node.verdict_epoch or self._is_safe_to_move()
 

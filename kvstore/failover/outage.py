@@ -110,6 +110,10 @@ class Outage:
         for other in self._cluster.nodes:
             self._skipped_rounds[other] += max(0, rounds_min - self.rounds(other))
 
+    def on_refusal(self, node: KnownNode) -> None:
+        """Note that the node has accepted the login, but can't serve this connection."""
+        self._refusals[node] += 1
+
     def rounds(self, node: KnownNode) -> int:
         """Return a weighted count of the failures at this node. The lowest count is tried next.
 
@@ -140,6 +144,11 @@ class Outage:
     def has_tried_all(self) -> bool:
         nodes = self._cluster.nodes
         return all(node in self._failures or node.detector.is_silent for node in nodes)
+
+    @property
+    def have_all_refused(self) -> bool:
+        """Whether every node has refused the connection, or has failed."""
+        return all(self._refusals[node] or node.detector.is_silent for node in self._cluster.nodes)
 
     @property
     def pause_s(self) -> float:

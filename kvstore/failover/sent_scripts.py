@@ -119,17 +119,3 @@ class SentScripts:
         ):
             self._size_bytes -= scripts.popitem(last=False)[1].size_bytes
             self.has_forgotten = True
-
-
-def may_publish(request: Request) -> bool:
-    """Whether a request runs a script whose text contains "publish".
-
-    Such a script is unsafe to resend. If it writes no key, the cluster runs it again, and the
-    message is published twice. For EVALSHA, the result is False if this process does not know the
-    script's text.
-    """
-    name, data = request
-    if name in _BY_SHA:
-        script = _Script.by_sha.get(first_argument(data))
-        return script is not None and b"publish" in script.text.lower()
-    return name in (b"EVAL", b"EVAL_RO") and b"publish" in first_argument(data)

@@ -17,6 +17,9 @@ Rule 4: the timeout of a blocking request does not restart when the request is s
 Rule 5: a write is *abandoned* if its connection is closed before the reply. A node that hung could
 still execute it on waking, and overwrite a later write or contradict a later read. The command ONCE
 FENCE cancels abandoned writes. This process sends it before its next read or write of any key.
+
+Rule 6: a blocking XREAD is sent with the id of the stream's last entry in place of ``$``. If it were
+sent again after a failover, ``$`` would mean a later entry, and those in between would be skipped.
 """
 
 from __future__ import annotations
@@ -41,6 +44,7 @@ from kvstore.failover.commands import (
     STATEFUL,
     Request,
     count_new_entry_ids,
+    find_new_entry_ids,
     is_harmed_by_a_move,
     is_unrepeatable_admin_command,
     may_block,
@@ -58,7 +62,8 @@ from kvstore.failover.errors import (
     is_too_large,
 )
 from kvstore.failover.nodes import IdleSession, KnownCluster
-from kvstore.failover.sent_scripts import SCRIPTING, SentScripts, may_publish
+from kvstore.failover.sent_scripts import SCRIPTING, SentScripts
+from kvstore.failover.subscriptions import Subscriptions
 from kvstore.protocol.limits import (
     SESSION_BATCH_ATTEMPTS_MAX,
     SESSION_BATCH_FULL_BYTES,
@@ -72,21 +77,23 @@ ID_LIMIT: Final = 2**62
 _TIMEOUT_PRECISION_S: Final = 0.01
 
 HELLO: Final = pack(b"ONCE", b"HELLO")
+_QUIT: Final = pack(b"QUIT")
 FAILWATCH: Final = pack(b"ONCE", b"FAILWATCH")
 # The header ONCE BATCH <session id> <batch number> <count>. The numbers have fixed widths, so one
 # formatting step builds it.
 _BATCH: Final = b"*5\r\n$4\r\nONCE\r\n$5\r\nBATCH\r\n$19\r\n%019d\r\n$19\r\n%019d\r\n$4\r\n%04d\r\n"
-# The session inserts two commands of its own among the caller's: ONCE ACK confirms a pop, and ONCE
-# FENCE cancels unanswered writes. These are their names in the request queue. The caller's command
-# names are in upper case, so they can't collide.
+# The session inserts commands of its own among the caller's: ONCE ACK confirms a pop, ONCE FENCE
+# cancels unanswered writes, and XREVRANGE looks up the id for a ``$``. These are their names in the
+# request queue. The caller's command names are in upper case, so they can't collide.
 ACK: Final = b"once ack"
 FENCE: Final = b"once fence"
+LOOKUP: Final = b"xrevrange"
 REFUSED: Final = (
     b"refused"  # the name of a request that ``Session.screen`` has put in a write's place
 )
 _MAY_END_BATCH: Final = BLOCKING | {ACK}
 _WAITS: Final = (ACK, FENCE, b"WAIT", b"WAITAOF")
-_RECORDED: Final = STATEFUL | BLOCKING_POPS | {ACK, FENCE, REFUSED, b"SCRIPT"}
+_RECORDED: Final = STATEFUL | BLOCKING_POPS | {ACK, FENCE, LOOKUP, REFUSED, b"SCRIPT"}
 
 UNCONFIRMED_POP: Final = "handed out a popped element that no node has confirmed: it may come twice"
 
@@ -148,6 +155,7 @@ class Session:
         # If set, this sees each batch that may write before it is first sent. It may replace
         # requests, and returns whether it has.
         self.screen: Callable[[ConnectionState, deque[Request]], bool] | None = None
+        self.subscriptions = Subscriptions()
         self._clear()
 
     def _clear(self) -> None:
@@ -171,11 +179,11 @@ class Session:
         self.may_have_written = False  # whether the caller's current pipeline has sent a write
         # True after SUBSCRIBE, MONITOR and the like. Replies are then not matched to requests.
         self.is_streaming = False
-        # True if a subscriber has sent a command such as SUBSCRIBE, and has received nothing since.
-        self._awaits_message = False
-        # When a node stops gracefully, this request moves our subscriptions to another node. It is
-        # cleared once a node has accepted it.
-        self.ticket_request = b""
+        self.subscriptions.clear()
+        # While ids are looked up for the XREAD at the head of ``queued``: its arguments, and the
+        # index of each ``$`` whose lookup is unanswered, last first.
+        self._lookups: tuple[list[bytes], list[int]] | None = None
+        self._looked_up: Request | None = None  # the last XREAD whose lookups were answered
 
     def close(self) -> list[Pop]:
         """Drop all requests and state. Return any pop whose element the application never got.
@@ -192,6 +200,16 @@ class Session:
         self._id = 0
         self._clear()
         return [popped[2]] if popped and is_own else []
+
+    @property
+    def farewell(self) -> bytes:
+        """What to send before closing a working connection for good, without awaiting a reply.
+
+        A node keeps the subscriptions of a closed connection for a while, because the subscriber
+        may continue elsewhere. PUBLISH would count it until then.
+        """
+        is_due = self.subscriptions.is_subscribed and not self.in_flight
+        return _QUIT if is_due and self._pid == os.getpid() else b""
 
     def _leave(self) -> IdleSession:
         idle, self._id = IdleSession(self._id, self._number, self._last_pop, self._pid), 0
@@ -239,7 +257,7 @@ class Session:
     @property
     def is_popping(self) -> bool:
         """Whether the next reply for the caller will come from a blocking pop outside MULTI."""
-        due = self.in_flight if self.in_flight and not self._is_fencing else self.queued
+        due = self.in_flight if self.in_flight and not self._is_preparing else self.queued
         is_pop = bool(due) and (due[0][0] in BLOCKING_POPS or due[0][0] == ACK)
         return is_pop and not self.state.transaction
 
@@ -249,9 +267,14 @@ class Session:
         return bool(self.in_flight) and self.in_flight[0][0] == ACK
 
     @property
-    def _is_fencing(self) -> bool:
-        """Whether we are cancelling a closed connection's writes (ONCE FENCE is in flight)."""
-        return bool(self.in_flight) and self.in_flight[0][0] == FENCE
+    def _is_preparing(self) -> bool:
+        """Whether the requests in flight are our own, which must precede the queued ones."""
+        return bool(self.in_flight) and self.in_flight[0][0] in (FENCE, LOOKUP)
+
+    @property
+    def is_looking_up(self) -> bool:
+        """Whether the next reply has a stream's last entry, which a driver must not decode."""
+        return bool(self.in_flight) and self.in_flight[0][0] == LOOKUP
 
     @property
     def has_write_in_flight(self) -> bool:
@@ -287,8 +310,7 @@ class Session:
         This must hold even if the current node is still alive, and executes them too.
         """
         requests = chain(self.in_flight, self.state.transaction)
-        is_harmed = any(is_harmed_by_a_move(each) or may_publish(each) for each in requests)
-        return not (is_harmed or self.scripts.has_forgotten)
+        return not (any(map(is_harmed_by_a_move, requests)) or self.scripts.has_forgotten)
 
     @property
     def is_blocked(self) -> bool:
@@ -298,7 +320,7 @@ class Session:
     @property
     def blocked_since_s(self) -> float | None:
         """When the first unanswered request began to wait, if it is one like BLPOP. Else None."""
-        due = self.in_flight if self.in_flight and not self._is_fencing else self.queued
+        due = self.in_flight if self.in_flight and not self._is_preparing else self.queued
         if not (due and waits_for_data(due[0])) or self.state.transaction:
             return None
         return now_s() if self._blocking is None else self._blocking[1]
@@ -325,7 +347,7 @@ class Session:
     @property
     def is_reply_due(self) -> bool:
         """Whether the node has been sent a request that it has not answered."""
-        return bool(self.in_flight) or self._awaits_message
+        return bool(self.in_flight or self.subscriptions.unanswered)
 
     @property
     def can_resume(self) -> bool:
@@ -348,6 +370,7 @@ class Session:
 
         From now on, replies and pushed messages alike are passed to the caller as they arrive.
         """
+        self.subscriptions.unanswered += self.in_flight
         self.in_flight.clear()
         self.is_streaming = True
 
@@ -357,16 +380,17 @@ class Session:
         Returns b"" if the last batch is unanswered, or if no request is queued.
         """
         if self.is_streaming:
-            self._awaits_message |= bool(self.queued)
-            return self.take_queued()
+            requests = [self.queued.popleft() for _ in range(len(self.queued))]
+            self.subscriptions.unanswered += requests
+            return b"".join([data for _, data in requests])
         if self.in_flight:
             return b""
-        if self._cluster.abandoned and not self.is_fenced and self.needs_fence:
-            # Another thread may have just emptied ``self._cluster.abandoned``, so the copy may be
-            # empty.
-            abandoned = self._cluster.abandoned.copy()
-            if abandoned:
-                return self._fence(abandoned)
+        # Another thread may empty ``self._cluster.abandoned`` at any time, so check the copy too.
+        must_fence = self._cluster.abandoned and not self.is_fenced and self.needs_fence
+        if must_fence and (abandoned := self._cluster.abandoned.copy()):
+            return self._fence(abandoned)
+        if self.queued and self.queued[0][0] == b"XREAD" and (lookups := self._look_up_ids()):
+            return lookups
         if len(self.queued) == 1:  # the common case
             self.in_flight.append(request := self.queued.pop())
             pieces, may_write = [request[1]], request[0] not in REPEATABLE
@@ -404,6 +428,20 @@ class Session:
         self._has_header, self._attempt = False, 0
         return request[1]
 
+    def _look_up_ids(self) -> bytes:
+        """Return the lookups that the first queued request needs, and record them as in flight."""
+        request = self.queued[0]
+        is_due = self.is_logged_in and request is not self._looked_up and not self.state.transaction
+        if not (is_due and count_new_entry_ids(request)):
+            return b""
+        arguments = unpack(request[1])
+        found = find_new_entry_ids(arguments)
+        self._lookups = arguments, [at for _, at in reversed(found)]
+        pieces = [pack(b"XREVRANGE", arguments[at], b"+", b"-", b"COUNT", b"1") for at, _ in found]
+        self.in_flight += ((LOOKUP, data) for data in pieces)
+        self._has_header, self._attempt = False, 0
+        return b"".join(pieces)
+
     def _with_rest_of_timeout(self, request: Request) -> bytes:
         """Return the request's bytes. If it blocks, deduct the time it has already waited."""
         if self._blocking is None or self._blocking[0] is not request:
@@ -431,14 +469,15 @@ class Session:
         popped element only after we have confirmed it to the node.
         """
         if not self.in_flight:
-            self._awaits_message = False
-            return reply
+            return reply if not self.is_streaming or self.subscriptions.on_frame(reply) else PENDING
         request = self.in_flight.popleft()
         name = request[0]
         if name not in _RECORDED and not self.state.transaction:
             return reply
         if name == FENCE:
             return self._on_fence_reply(request, reply)
+        if name == LOOKUP:
+            return self._on_lookup_reply(reply)
         if self.state.transaction:
             return self.state.record(request, reply)
         if name == ACK:
@@ -481,6 +520,20 @@ class Session:
             self._cluster.abandoned.pop(session_id, None)
             self._cluster.on_fenced(session_id, done_count)
         self.is_fenced, self._fencing = self._is_last_fence, {}
+        return PENDING
+
+    def _on_lookup_reply(self, entries: Any) -> Any:
+        assert self._lookups is not None
+        arguments, indexes = self._lookups
+        at = indexes.pop()
+        # If the lookup has failed, for example with NOPERM, the ``$`` stays.
+        if isinstance(entries, list):
+            arguments[at] = entries[0][0] if entries else b"0-0"
+        if not indexes:
+            request, self._lookups = (b"XREAD", pack(*arguments)), None
+            if self._blocking is not None and self._blocking[0] is self.queued[0]:
+                self._blocking = request, self._blocking[1]
+            self.queued[0] = self._looked_up = request
         return PENDING
 
     def _on_pop_reply(self, request: Request, reply: Any) -> Any:
@@ -576,14 +629,17 @@ class Session:
 
     def unanswered(self) -> Iterator[bool]:
         """Yield, for each unanswered request, whether it may have taken effect."""
-        for request in () if self._is_fencing else self.in_flight:
+        for request in () if self._is_preparing else self.in_flight:
             yield request[0] == b"CLIENT" or (self._has_header and not _can_restart(request))
         for name, _ in self.queued:
             yield name == ACK
 
     def requeue(self) -> None:
         """Queue the requests in flight again. Call this only if they cannot have taken effect."""
-        if not self._is_fencing:
+        if self.is_streaming:
+            self.queued.extendleft(reversed(self.subscriptions.unanswered))
+            self.subscriptions.unanswered.clear()
+        elif not self._is_preparing:
             self.queued.extendleft(reversed(self.in_flight))
         self.in_flight.clear()
 
@@ -607,6 +663,9 @@ def _take_batch(
         # End the batch after a blocking command. After a failover, the cluster can resend a
         # blocking command's reply only if no request followed it in the batch.
         if name in _MAY_END_BATCH and (name == ACK or may_block(request)):
+            if len(pieces) > 1 and count_new_entry_ids(request):  # its lookups must come first
+                source.appendleft(batch.pop())
+                pieces.pop()
             break
     return pieces, may_write
 

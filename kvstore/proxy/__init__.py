@@ -16,7 +16,7 @@ no emulation. Requests and replies are passed on undecoded. When a node fails, t
 another node and resumes its batch, while the client's connection stays open (ADR 47).
 
 Redis libraries rely on some behavior of a single Redis, which the proxy preserves (ADR 56). It
-closes a connection that may have missed a pub/sub message, so that the library subscribes again. If
+closes a subscriber only if no node can continue its messages, and the library subscribes again. If
 a client disconnects with a write in flight, the *write barrier* holds back later requests until
 that write is answered or cancelled. If it was executed, the copy that the library sends next is
 refused. If the element of a blocking pop does not reach its client, the proxy puts it back.
@@ -38,7 +38,7 @@ In reading order:
 - ``relay.py`` passes on the replies, which ``reply_scanner.py`` splits. ``long_output.py`` writes
   the long ones.
 - ``watchdog.py`` is the one timer, which checks the connections in ``watch_list.py``.
-- ``special_requests.py``, ``subscriptions.py`` and ``pops.py`` handle the requests that cannot
+- ``special_requests.py``, ``pushes.py`` and ``pops.py`` handle the requests that cannot
   simply be passed on. ``write_barrier.py`` orders the writes of clients that have left.
   ``sent_writes.py`` and ``abandoned_writes.py`` refuse the copies of those writes.
 - ``server.py`` listens and stops, and ``shared.py`` has the state that all connections share.

@@ -5,7 +5,8 @@ If the node fails halfway, the application has seen nothing, and the request can
 another node.
 
 To bound memory, a frame of more than WHOLE_FRAME_BYTES_MAX is passed on in parts. If the node fails
-in the middle of such a frame, the proxy has to close the application's connection.
+in the middle of such a reply, the proxy has to close the application's connection. A subscriber's
+message is the first that the next node sends, so the proxy drops the part that it has passed on.
 
 A Redis library reacts to a closed connection by resending its whole pipeline, which would execute
 any writes twice. So in a pipeline with a write, even long frames are buffered until they are
@@ -19,8 +20,9 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvstore.failover.commands import BLOCKING_POPS, REPEATABLE, STATEFUL, STREAMING, Request, pack
-from kvstore.failover.errors import ReplyError, is_lost_reply, was_executed
-from kvstore.failover.session import ACK, FENCE, PENDING, REFUSED, Pop, Session
+from kvstore.failover.errors import ReplyError, UnresumableError, is_lost_reply, was_executed
+from kvstore.failover.session import ACK, FENCE, LOOKUP, PENDING, REFUSED, Pop, Session
+from kvstore.proxy.pushes import Pushes, Role
 from kvstore.proxy.reply_scanner import (
     ERROR,
     NULLS,
@@ -30,12 +32,11 @@ from kvstore.proxy.reply_scanner import (
     decode_errors,
     encode_error,
 )
-from kvstore.proxy.subscriptions import Subscriptions
 
 WHOLE_FRAME_BYTES_MAX: Final = 1024 * 1024
 _HEAD_BYTES: Final = 64  # enough of a frame's beginning to tell a pushed message from a reply
 _ERROR_OR_PUSH: Final = (ERROR, PUSH)
-_DECODED: Final = BLOCKING_POPS | {ACK, FENCE, b"WATCH", b"EXEC"}
+_DECODED: Final = BLOCKING_POPS | {ACK, FENCE, LOOKUP, b"WATCH", b"EXEC"}
 _EXECUTED: Final = encode_error("UNKNOWN the request was executed once, but its reply was lost")
 _UNKNOWN: Final = encode_error("UNKNOWN the request took effect once or not at all")
 _LOST_READ: Final = encode_error("ERR the reply to this read was lost in a failover: send it again")
@@ -58,7 +59,7 @@ class Relay:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self.subscriptions: Subscriptions | None = None  # created by the first subscribing request
+        self.pushes: Pushes | None = None  # created by the first subscribing request
         # Whether to replace the client id in HELLO's reply by 0. With a pool, the true id belongs
         # to a connection that other clients use too.
         self.hides_client_id = False
@@ -68,6 +69,8 @@ class Relay:
         # clear it.
         self.pop: Pop | None = None
         self.long_frame_head = b""  # the first bytes of a frame that is being passed on in parts
+        # How many bytes of that frame were passed on, and how many the current node has sent.
+        self._passed_bytes = self._received_bytes = 0
         # The value of ``session.batch_count`` when the current pipeline began. That counter rises
         # whenever writes are sent, so a higher value means that this pipeline has sent a write. A
         # pipeline begins when the application sends while no reply is due.
@@ -85,7 +88,7 @@ class Relay:
     @property
     def is_subscriber(self) -> bool:
         """Whether the connection has pub/sub subscriptions, or has sent MONITOR or FOLLOW."""
-        return self.subscriptions is not None and self.subscriptions.is_listening
+        return self.pushes is not None and self.pushes.is_listening
 
     @property
     def _gets_invalidations(self) -> bool:
@@ -112,13 +115,24 @@ class Relay:
         return session.answered_batch_count > self.pipeline_start or any(session.unanswered())
 
     @property
-    def only_subscribes(self) -> bool:
-        """Whether the client is a pub/sub subscriber that gets no other kind of pushed message.
+    def can_continue(self) -> bool:
+        """Whether another node can continue the application's output exactly where it stands."""
+        subscriptions, head = self._session.subscriptions, self.long_frame_head
+        if head and not (subscriptions.is_subscribed and self._is_message(head)):
+            return False
+        return subscriptions.can_continue and not self._gets_invalidations
 
-        The other kinds come from MONITOR, CLIENT TRACKING and this server's change feed, FOLLOW.
-        """
-        found = self.subscriptions
-        return found is not None and found.only_subscribes and not self._gets_invalidations
+    def _is_message(self, head: bytes) -> bool:
+        return self.pushes.is_message(head) if self.pushes else head[0] == PUSH
+
+    @property
+    def is_inside_long_frame(self) -> bool:
+        """Whether the node's next bytes continue a frame that is being passed on in parts."""
+        return self._received_bytes > 0
+
+    def on_new_connection(self) -> None:
+        """Note that a long message, if one was cut off, will come again from its start."""
+        self._received_bytes = 0
 
     def expect(self, request: Request, edit_reply: ReplyEditor | None) -> None:
         """Prepare for the reply to a request that is sent with no other request in flight.
@@ -127,8 +141,8 @@ class Relay:
         """
         self._edit_reply = edit_reply
         if request[0] in STREAMING:
-            self.subscriptions = self.subscriptions or Subscriptions()
-            self.subscriptions.expect(request)
+            self.pushes = self.pushes or Pushes(self._session.subscriptions)
+            self._session.subscriptions.unanswered.append(request)
             self._edit_reply = self._keep_confirmation
 
     def _keep_confirmation(self, reply: bytes) -> bytes:
@@ -145,7 +159,7 @@ class Relay:
         On True, the requests are marked as answered, and the caller can forward the frames as they
         are. On False, the caller must pass each frame to ``take``.
         """
-        if self.subscriptions or self.drops_replies or self._edit_reply or self.long_frame_head:
+        if self.pushes or self.drops_replies or self._edit_reply or self.long_frame_head:
             return False
         for frame in frames:
             if frame[0] in _ERROR_OR_PUSH:
@@ -158,10 +172,16 @@ class Relay:
         Raises the errors of ``Session.on_reply``.
         """
         if head := self.long_frame_head:
-            self.long_frame_head = b""
-            return frame if self.take(head) else b""
-        session, subscriptions = self._session, self.subscriptions
-        ends_reply = subscriptions.ends_reply(frame) if subscriptions else frame[0] != PUSH
+            rest = self._drop_passed(frame)
+            self.long_frame_head, self._passed_bytes, self._received_bytes = b"", 0, 0
+            return rest if self.take(head) else b""
+        session = self._session
+        if self.pushes is None:
+            ends_reply = frame[0] != PUSH
+        elif (role := self.pushes.take(frame)) is Role.HIDDEN:
+            return b""
+        else:
+            ends_reply = role is Role.REPLY
         # This frame is not the final reply to any request, so just pass it on. It is a pushed
         # message, or an error that the node has sent unasked, for example before it closes the
         # connection.
@@ -194,7 +214,8 @@ class Relay:
         if frame[0] == ERROR or frame in NULLS:
             decoded = decode(frame)
         elif self._needs_value():
-            decoded = decode_errors(frame) if frame.startswith(b"*") else decode(frame)
+            is_exec = name == b"EXEC" and frame.startswith(b"*")
+            decoded = decode_errors(frame) if is_exec else decode(frame)
         if isinstance(decoded, ReplyError) and is_lost_reply(text := str(decoded)):
             value = _EXECUTED if was_executed(text) else _UNKNOWN
             value = _LOST_READ if name in REPEATABLE else value
@@ -215,7 +236,7 @@ class Relay:
         name, transaction = self._session.in_flight[0][0], self._session.state.transaction
         if name == b"EXEC":
             return any(queued in STATEFUL for queued, _ in transaction[1:])
-        return name in (ACK, b"WATCH")
+        return name in (ACK, LOOKUP, b"WATCH")
 
     def take_part(self, scanner: ReplyScanner) -> bytes:
         """Return what has arrived so far of a very long reply or message, to pass it on early.
@@ -226,17 +247,32 @@ class Relay:
             return b""
         if not self.long_frame_head and not self._only_reads:
             return b""
-        session, subscriptions = self._session, self.subscriptions
+        session = self._session
         head = self.long_frame_head or scanner.peek_begun(_HEAD_BYTES)
-        is_message = subscriptions.is_message(head) if subscriptions else head[0] == PUSH
+        is_message = self._is_message(head)
         if head[0] == ERROR:
             return b""
         if session.in_flight and not is_message:
             is_held = session.is_popping or self._edit_reply is not None
             if is_held or self._needs_value():
                 return b""
-        part, self.long_frame_head = scanner.take_begun(), head
+        self.long_frame_head = head
+        part = self._drop_passed(scanner.take_begun())
         return b"" if self.drops_replies and not is_message else part
+
+    def _drop_passed(self, part: bytes) -> bytes:
+        """Return the next part of a long frame, without what the application already has."""
+        head, start = self.long_frame_head, self._received_bytes
+        if not head[start:].startswith(part[: max(len(head) - start, 0)]):
+            raise UnresumableError("the next node has not repeated a message that was cut off")
+        self._received_bytes += len(part)
+        rest = part[self._passed_bytes - start :]
+        self._passed_bytes += len(rest)
+        return rest
+
+    def forget_pushes(self) -> None:
+        self.pushes = None
+        self._session.subscriptions.clear()
 
     def forget_feeds(self) -> bool:
         """Forget the subscriptions and the CLIENT TRACKING state of a lost connection.
@@ -244,16 +280,17 @@ class Relay:
         Returns whether the unanswered requests can be retried on another node. They can't if their
         replies depend on the lost subscriptions, or if the application already has part of a reply.
         """
-        subscriptions, session = self.subscriptions, self._session
+        pushes, session = self.pushes, self._session
         session.state.is_tracking = self.is_redirect_target = False
-        if subscriptions is None or not subscriptions.is_listening:
+        if pushes is None or not pushes.is_listening:
             # No subscription was active, so no reply depends on one, and even a pending SUBSCRIBE
             # can be sent again. A retry is impossible only if the application already has part of a
             # long reply.
             return not self.long_frame_head
-        self.subscriptions = None
+        is_changing = bool(session.subscriptions.unanswered)
+        self.forget_pushes()
         # Refuse to retry requests whose replies depend on the lost subscriptions. In RESP2, PING
         # has a special reply while subscribed. And the reply to SUBSCRIBE or UNSUBSCRIBE counts the
         # subscriptions.
-        has_own_replies = subscriptions.is_resp2 and not session.is_in_write
-        return not (self.long_frame_head or has_own_replies or subscriptions.is_changing)
+        has_own_replies = pushes.is_resp2 and not session.is_in_write
+        return not (self.long_frame_head or has_own_replies or is_changing)

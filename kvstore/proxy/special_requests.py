@@ -7,22 +7,12 @@ the proxy knows the connection's exact state, and never has to reorder replies.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from typing import Final
 
-from kvstore.failover.commands import (
-    STREAMING,
-    STREAMS_MAX,
-    Request,
-    count_new_entry_ids,
-    find_new_entry_ids,
-    first_argument,
-    pack,
-    unpack,
-)
+from kvstore.failover.commands import STREAMING, Request, first_argument, pack, unpack
 from kvstore.failover.connection_state import ABORTS_TRANSACTION
 from kvstore.proxy.relay import ReplyEditor
-from kvstore.proxy.reply_scanner import ERROR, decode, encode_error
+from kvstore.proxy.reply_scanner import ERROR, encode_error
 from kvstore.proxy.shared import Shared
 from kvstore.proxy.upstream import Upstream
 
@@ -37,7 +27,7 @@ _REFUSALS: Final = {
         for name in ("SYNC", "PSYNC", "REPLCONF", "BACKUP", "HANDOVER")
     },
 }
-MAY_BE_SPECIAL: Final = STREAMING | {b"CLIENT", b"RESET", b"QUIT", b"XREAD", *_REFUSALS}
+MAY_BE_SPECIAL: Final = STREAMING | {b"CLIENT", b"RESET", b"QUIT", *_REFUSALS}
 # The subcommands of CLIENT that libraries pipeline on every new connection. They need no change.
 _HANDSHAKE_SUBCOMMANDS: Final = b"setinfo", b"maint_notifications"
 # For each mode of CLIENT REPLY, how many of the following replies are suppressed.
@@ -57,7 +47,7 @@ def is_special(request: Request) -> bool:
     name, data = request
     if name == b"CLIENT":
         return first_argument(data) not in _HANDSHAKE_SUBCOMMANDS
-    return name in MAY_BE_SPECIAL and (name != b"XREAD" or _has_ids_to_replace(request))
+    return name in MAY_BE_SPECIAL
 
 
 class SpecialRequests:
@@ -95,14 +85,12 @@ class SpecialRequests:
             self._send(ABORTS_TRANSACTION, lambda _: self._unless_dropped(_REFUSALS[name]))
         elif name in _REFUSALS or name == b"QUIT":
             return self._unless_dropped(_REFUSALS.get(name, OK))
-        elif name == b"MONITOR" and relay.subscriptions and relay.subscriptions.is_monitor:
+        elif name == b"MONITOR" and relay.pushes and relay.pushes.is_monitor:
             return b""  # Redis does not answer a repeated MONITOR either
         elif name == b"RESET":
             self._send(request, self._on_reset)
         elif name == b"CLIENT" and not is_queued:
             self._execute_client(request)
-        elif name == b"XREAD" and not is_queued and _has_ids_to_replace(request):
-            send_from_last_ids(request, self._send)
         else:
             self._send(request)
         return b""
@@ -120,7 +108,8 @@ class SpecialRequests:
 
     def _on_reset(self, reply: bytes) -> bytes:
         if reply[0] != ERROR:
-            self._upstream.relay.subscriptions, self._replies_to_drop = None, 0
+            self._upstream.relay.forget_pushes()
+            self._replies_to_drop = 0
             return reply
         return self._unless_dropped(reply)
 
@@ -164,45 +153,3 @@ class SpecialRequests:
                 if before_id == b"REDIRECT":
                     named.become_redirect_target()
         return pack(*arguments)
-
-
-# ---- A blocking XREAD gets the stream's last id in place of ``$`` ----
-# If the XREAD were sent again after a failover, ``$`` would mean a later entry, and the entries in
-# between would be skipped.
-
-
-def _has_ids_to_replace(request: Request) -> bool:
-    return 0 < count_new_entry_ids(request) <= STREAMS_MAX
-
-
-def send_from_last_ids(
-    request: Request, send: Callable[[Request, ReplyEditor | None], None]
-) -> None:
-    """Send a blocking XREAD, with each ``$`` replaced by the id of the stream's last entry.
-
-    The ids are fetched with XREVRANGE first. The application does not see those replies.
-    """
-    arguments = unpack(request[1])
-    streams = [(arguments[key_at], at) for key_at, at in find_new_entry_ids(arguments)]
-
-    def send_next() -> None:
-        if streams:
-            send(
-                (b"XREVRANGE", pack(b"XREVRANGE", streams[-1][0], b"+", b"-", b"COUNT", b"1")), take
-            )
-        else:
-            send((b"XREAD", pack(*arguments)), None)
-
-    def take(reply: bytes) -> bytes:
-        _, at = streams.pop()
-        # Replace XREAD's "$" by the stream's last id. If the lookup has failed, for example with
-        # NOPERM, keep the "$".
-        match decode(reply):
-            case []:
-                arguments[at] = b"0-0"
-            case [[bytes(entry_id), _]]:
-                arguments[at] = entry_id
-        send_next()
-        return b""
-
-    send_next()

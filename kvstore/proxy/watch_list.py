@@ -21,8 +21,6 @@ from kvstore.failover.nodes import KnownNode
 class WatchedUpstream(Protocol):
     """The interface of ``Upstream`` that the watchdog uses. It avoids a circular import."""
 
-    read_ahead_bytes: int
-
     @property
     def needs_checks(self) -> bool: ...
 
@@ -35,8 +33,6 @@ class WatchedUpstream(Protocol):
     def check(self, time_s: float) -> None: ...
 
     def silent_s(self, time_s: float) -> float: ...
-
-    def read_ahead(self, is_allowed: bool) -> None: ...
 
     def move_if_idle(self) -> None: ...
 

@@ -19,10 +19,6 @@ IDLE_MOVES_MAX: Final = 16  # how many idle connections may reconnect at the sam
 # With at least this many background tasks running (mostly reconnects), the proxy reconnects only
 # one idle connection per tick. That leaves capacity for connections that have a request waiting.
 BUSY_MOVES_MAX: Final = 4
-# The most bytes of Pub/Sub messages that the proxy buffers for slow subscribers while a node shuts
-# down. The proxy must read all those messages before the node exits, to resume the subscriptions
-# elsewhere without a gap.
-EARLY_MESSAGES_BYTES_MAX: Final = 128 * 1024 * 1024
 _TICKS_PER_SILENCE: Final = 5
 
 
@@ -31,7 +27,6 @@ class Watchdog:
 
     def __init__(self, shared: Shared) -> None:
         self._shared, self._watched = shared, shared.watched
-        self._is_reading_ahead = False
 
     async def run(self) -> None:
         """Runs until it is cancelled."""
@@ -50,7 +45,6 @@ class Watchdog:
         for client in [*self._watched.clients]:
             client.check(time_s)
         shared.listen_queues.cron(time_s)
-        self._read_ahead()
         upstreams = [*self._watched.upstreams]
         # A node has failed. Let the request that has waited longest reconnect first.
         if has_verdict:
@@ -72,18 +66,3 @@ class Watchdog:
             upstream, _ = watched.to_move.popitem(last=False)
             watched.upstreams[upstream] = None  # check it once more at the next tick
             upstream.move_if_idle()
-
-    def _read_ahead(self) -> None:
-        """While a node is stopping, buffer the messages of slow subscribers in the proxy.
-
-        The last thing that a stopping node sends to a subscriber is a *ticket*: a token for
-        resuming the subscription on another node. To get the ticket before the node exits, the
-        proxy must read all messages in front of it, however slow the subscriber is.
-        """
-        was_due = self._is_reading_ahead
-        self._is_reading_ahead = any(n.detector.has_stopped for n in self._shared.cluster.nodes)
-        if was_due or self._is_reading_ahead:
-            upstreams = [*self._watched.upstreams]
-            is_allowed = sum(each.read_ahead_bytes for each in upstreams) < EARLY_MESSAGES_BYTES_MAX
-            for upstream in upstreams:
-                upstream.read_ahead(is_allowed)

@@ -6,7 +6,7 @@
 The package ``kvstore/failover/`` decides when to retry and where, and its docstring explains the
 design. ``connection.py`` carries out those decisions, using the sockets of ``client.py`` or the
 streams of ``asyncio.py``. ``retry.py``, ``interruptions.py`` and ``pops.py`` clean up after a call
-that has raised an exception.
+that has raised an exception. ``pushes.py`` lets the failover see a subscriber's RESP3 pushes.
 
 Safe retries need this project's ONCE commands. If the server lacks them, as Redis itself does, the
 client behaves like redis-py. The code calls such a server *plain*.
@@ -29,6 +29,7 @@ from kvstore.redis.client import (
     SSLConnection,
 )
 from kvstore.redis.errors import (
+    MessagesMissedError,
     NoNodeError,
     NotExactlyOnceWarning,
     OutcomeUnknownError,
@@ -41,6 +42,7 @@ __all__ = [
     "BlockingConnectionPool",
     "Connection",
     "ConnectionPool",
+    "MessagesMissedError",
     "NoNodeError",
     "NotExactlyOnceWarning",
     "OutcomeUnknownError",

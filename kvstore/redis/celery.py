@@ -137,10 +137,14 @@ class _Channel(redis_transport.Channel):
         return PolledConnection
 
     def _subscribe(self) -> None:
-        # Make the connection subscribe again after a failover. redis-py normally registers this
+        # Make the connection subscribe again after an error. redis-py normally registers this
         # callback itself, but not when kombu supplies the connection.
         self.subclient.connection.register_connect_callback(self.subclient.on_connect)
         super()._subscribe()
+
+    def _receive(self) -> bool:
+        # kombu calls this when the socket is readable, and would block if no message has arrived.
+        return bool(self.subclient.connection.can_read(0) and super()._receive())
 
     def _brpop_start(self, *args: Any, **options: Any) -> None:
         # A BRPOP is still in flight, because a failover has resent it on a new socket. Poll for its
@@ -154,7 +158,7 @@ class _Channel(redis_transport.Channel):
         """Poll the connections, which detects a frozen node. Return whether a message arrived."""
         if not self.qos.can_consume():
             return False
-        is_delivered = bool(self._in_listen and self._in_listen.can_read(0) and self._receive())
+        is_delivered = bool(self._in_listen and self._receive())
         if self._in_poll and self._in_poll.can_read(0):
             with suppress(Empty):
                 is_delivered |= self._brpop_read()
@@ -235,7 +239,11 @@ class Transport(redis_transport.Transport):
 
 
 class _ResultConsumer(redis_backend.ResultConsumer):
-    """A result consumer that also polls the stored results, as a failover can lose a message."""
+    """A result consumer that also polls the stored results.
+
+    Celery sends a task without waiting until its subscription is confirmed. In a failover, the
+    result may be published before that.
+    """
 
     _polled_s = 0.0
 

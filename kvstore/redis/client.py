@@ -7,7 +7,6 @@ import socket
 import sys
 import threading
 import time
-from contextlib import suppress
 from functools import partial
 from typing import Any, ClassVar, Final, Self
 
@@ -21,18 +20,11 @@ from kvstore.failover.commands import Request
 from kvstore.failover.link import TIMEOUT_MIN_S
 from kvstore.failover.outage import Deadline
 from kvstore.failover.session import PENDING
-from kvstore.redis.connection import RedisPyConnection
+from kvstore.redis.connection import RedisPyConnection, raise_if_error
 from kvstore.redis.interruptions import raise_if_swallowed, raise_interruption
 from kvstore.redis.options import ConnectionClasses, with_hostname_check
 from kvstore.redis.pops import CallPops, requeue
-from kvstore.redis.requests import (
-    UNDECODED,
-    command_name,
-    list_id_lookups,
-    split_requests,
-    will_block,
-    with_last_id,
-)
+from kvstore.redis.requests import command_name, split_requests, will_block
 from kvstore.redis.retry import GuardedRetry
 from kvstore.redis.tls import SharingConnection
 
@@ -103,8 +95,8 @@ class Connection(RedisPyConnection, redis.Connection):
 
     def read_response(self, disable_decoding: bool = False, **options: Any) -> Any:
         session = self._session
-        is_decoded_pop = self._decodes and session.is_popping
-        if options or is_decoded_pop or not (self._is_ready and session.in_flight) or self._unsent:
+        needs_bytes = self._decodes and (session.is_popping or session.is_looking_up)
+        if options or needs_bytes or not (self._is_ready and session.in_flight) or self._unsent:
             return self._read_with_options(disable_decoding, options)
         started_s, failure, self._silence = now_s(), None, None
         closes = self._closes
@@ -128,6 +120,8 @@ class Connection(RedisPyConnection, redis.Connection):
     def _read_with_options(self, disable_decoding: bool, options: dict[str, Any]) -> Any:
         if self._is_direct():
             return super().read_response(disable_decoding, **options)
+        if self._held:
+            return raise_if_error(self._held.pop())
         closes = options.pop("disconnect_on_error", True)
         timeout_s = options.pop("timeout", PENDING)
         # The caller has given no timeout, or has passed redis-py's marker for the default.
@@ -147,8 +141,25 @@ class Connection(RedisPyConnection, redis.Connection):
         if not (self.awaits_reply or self._session.is_streaming) or self._is_direct():
             return bool(super().can_read(timeout))  # type: ignore[arg-type]
         deadline = Deadline.after(timeout, is_poll=True)
+        if self._session.is_streaming:
+            return self._hold_next_frame(deadline)
         wait = partial(self._receive, self._await_data, deadline)
         return complete(self._run(wait, deadline, closes=False)) is not PENDING
+
+    def _hold_next_frame(self, deadline: Deadline) -> bool:
+        """Read a subscriber's next frame for ``read_response``, and return whether there is one.
+
+        It is not enough that the socket is readable. The bytes may be only a position, or the
+        node's close, and ``read_response`` would then block until the next message.
+        """
+        if not self._held:
+            read = partial(self._io_read, push_request=True)
+            try:
+                if (frame := complete(self._read(read, deadline, closes=False))) is not PENDING:
+                    self._held.append(frame)
+            except redis.ResponseError as error:
+                self._held.append(error)
+        return bool(self._held)
 
     async def _await_data(self, timeout_s: float) -> None:
         if not self._parser.can_read(timeout_s):
@@ -288,9 +299,6 @@ class Redis(redis.Redis):
     def execute_command(self, *args: Any, **options: Any) -> Any:
         if not will_block(args):
             return super().execute_command(*args, **options)
-        for at, lookup in list_id_lookups(args):
-            with suppress(redis.ResponseError):  # XREAD itself reports a wrong key
-                args = with_last_id(args, at, super().execute_command(*lookup, **UNDECODED))
         pops = CallPops(will_block=True)
         try:
             return super().execute_command(*args, **options)

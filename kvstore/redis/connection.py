@@ -22,6 +22,7 @@ import math
 import warnings
 from asyncio import CancelledError
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from typing import Any, ClassVar, Final
@@ -29,6 +30,7 @@ from typing import Any, ClassVar, Final
 import redis
 from redis import exceptions
 
+from kvstore.failover import errors as failover_errors
 from kvstore.failover.blocking import address_count
 from kvstore.failover.clock import now_s, ran_late
 from kvstore.failover.commands import REPEATABLE, STREAMING, Request, unpack
@@ -51,6 +53,7 @@ from kvstore.failover.session import PENDING, UNCONFIRMED_POP, Session
 from kvstore.failover.silence import Silence
 from kvstore.redis.discovery import refreshed_cluster
 from kvstore.redis.errors import (
+    MessagesMissedError,
     NoNodeError,
     NoNodeTimeoutError,
     NotExactlyOnceWarning,
@@ -70,6 +73,7 @@ from kvstore.redis.options import (
 )
 from kvstore.redis.pops import CallerPop, is_in_blocking_call, keep_popped, requeue
 from kvstore.redis.prober import RedisPyProber
+from kvstore.redis.pushes import PushTap
 from kvstore.redis.requests import PackedRequests, command_name
 from kvstore.settings.endpoints import DEFAULT_PORT
 
@@ -93,6 +97,16 @@ def _blocking_connection(class_name: str, **options: Any) -> Any:
     return getattr(import_module("kvstore.redis"), class_name)(**options)
 
 
+def raise_if_error(reply: Any) -> Any:
+    """Return a reply, or raise it if it is an error, as redis-py's ``read_response`` does."""
+    if not isinstance(reply, exceptions.ResponseError):
+        return reply
+    try:
+        raise reply
+    finally:
+        del reply  # breaks a reference cycle through the traceback
+
+
 class RedisPyConnection(FailoverConnection):
     """A mixin that adds failover to a redis-py connection class, which follows it in the MRO."""
 
@@ -109,6 +123,7 @@ class RedisPyConnection(FailoverConnection):
     socket_timeout: Any
     socket_connect_timeout: Any
     pack_command: Callable[..., Any]
+    _parser: Any
 
     def __init__(self, host: str = "localhost", port: int = DEFAULT_PORT, **options: Any) -> None:
         failover = failover_options(options)
@@ -136,6 +151,8 @@ class RedisPyConnection(FailoverConnection):
         self._closed_in_write = False  # whether a write command was unanswered at the last close
         self._checked_closes = -1  # the value of ``_closes`` at the pool's last ``can_read`` check
         self._callbacks: list[Any] = []
+        self._held: list[Any] = []  # a subscriber's next frame, if ``can_read`` has read it
+        self._push_tap = PushTap()
         options = {name: value for name, value in options.items() if name not in OWN_OPTIONS}
         make_probe = partial(self._probe_class, **login, protocol=2)
         self._prober = RedisPyProber(make_probe, failover)
@@ -161,8 +178,8 @@ class RedisPyConnection(FailoverConnection):
     def _connect_callbacks(self) -> list[Any]:
         """redis-py's connect callbacks, such as the one with which PubSub subscribes again.
 
-        The list appears empty during a failover's connection attempts, so that the callbacks run
-        only once, on the node that is finally chosen.
+        The list appears empty during connection attempts, so that the callbacks run only once, on
+        the node that is finally chosen.
         """
         return [] if self._is_connector() else self._callbacks
 
@@ -203,15 +220,21 @@ class RedisPyConnection(FailoverConnection):
         return is_first and is_idle and self._is_ready and not self._session.state.is_tracking
 
     def is_subscriber(self) -> bool:
-        """Whether this is an open connection that receives pushed messages, as after SUBSCRIBE."""
+        """Whether this connection receives pushed messages, or will again after its failover."""
         if self._is_plain:
             return bool(self._callbacks)
-        return self._is_ready and self._session.is_streaming and not self._session.queued
+        if not self._is_ready:
+            return self._is_movable_subscriber
+        return self._session.is_streaming and not self._session.queued
 
     def _on_disconnect(self) -> None:
+        if self._is_ready and not self._unsent and (farewell := self._session.farewell):
+            with suppress(OSError, RuntimeError):  # RuntimeError: the event loop is closed
+                self._io_write(farewell)
         self._is_plain = False
         self._forget_link()
         if not self._is_connector():
+            self._held.clear()
             self._closes += 1
             self._closed_in_write = self._session.is_in_write
             self._outage = None
@@ -271,6 +294,7 @@ class RedisPyConnection(FailoverConnection):
                 )
         elif {each for each, _ in (*session.in_flight, *session.queued, *requests)} <= REPEATABLE:
             session.begin_streaming()
+            self._push_tap.install(self._parser)
         else:
             raise exceptions.DataError(
                 f"{name.decode()} can't be pipelined with writes: send it by itself"
@@ -292,9 +316,10 @@ class RedisPyConnection(FailoverConnection):
     async def _send_rest(self) -> None:
         # If the node has failed, reconnect before sending. Skip that if replies are still due, or
         # if CLIENT TRACKING is on, whose state a reconnect would lose. The next read handles the
-        # failure in those cases. The same goes for a subscriber, for which ``_is_outdated`` is
-        # always False. Its next read may happen in another thread.
-        if self._is_outdated() and not (self._session.in_flight or self._session.state.is_tracking):
+        # failure in those cases. The same goes for a subscriber, which another thread may be reading.
+        session = self._session
+        is_busy = session.in_flight or session.is_streaming or session.state.is_tracking
+        if self._is_outdated() and not is_busy:
             self._is_ready = False
         await self._run(None, Deadline.after(self._reply_timeout_s))
 
@@ -336,21 +361,28 @@ class RedisPyConnection(FailoverConnection):
         requests have been sent.
         """
 
-        close_count = self._closes
+        close_count, session = self._closes, self._session
 
         async def read_reply() -> Any:
             nonlocal failure
-            first, failure = failure, None
-            try:
-                received = await self._receive(read, deadline, first)
-            except exceptions.ResponseError as error:
-                self._on_heard()
-                received = self._error_reply(error)
-            # Raise if another thread closed the connection during the read. Closing discards the
-            # record of the request that this reply belongs to.
-            self._check_not_closed(close_count)
-            self._outage = None
-            return self._session.on_reply(received)
+            while True:
+                first, failure = failure, None
+                read_next: Any = read
+                if session.is_looking_up:
+                    read_next = partial(read_next, disable_decoding=True)
+                try:
+                    received = await self._receive(read_next, deadline, first)
+                except exceptions.ResponseError as error:
+                    self._on_heard()
+                    received = self._error_reply(error)
+                # Raise if another thread closed the connection during the read. Closing discards
+                # the record of the request that this reply belongs to.
+                self._check_not_closed(close_count)
+                self._outage = None
+                if not session.is_streaming:
+                    return session.on_reply(received)
+                if session.on_reply(self._push_tap.take(received)) is not PENDING:
+                    return received
 
         if failure is not None and (interruption := find_interruption(failure)) is not None:
             self._on_abandoned()
@@ -365,12 +397,7 @@ class RedisPyConnection(FailoverConnection):
         if self._session.queued and not self._session.in_flight and reply is not PENDING:
             self._outage = None
             await self._send_rest()
-        if isinstance(reply, exceptions.ResponseError):
-            try:
-                raise reply
-            finally:
-                del reply  # breaks a reference cycle through the traceback
-        return reply
+        return raise_if_error(reply)
 
     def _error_reply(self, error: exceptions.ResponseError) -> exceptions.ResponseError:
         """Translate an error reply for the caller. Raise a LinkError if we must reconnect."""
@@ -497,6 +524,8 @@ class RedisPyConnection(FailoverConnection):
                     raise
                 self._is_ready = False
                 self._add_failure(failure)
+                if self._would_miss_messages():
+                    raise self._missed_error(error) from error
                 if not self._can_move():
                     raise self._lost_error(error) from error
 
@@ -513,12 +542,7 @@ class RedisPyConnection(FailoverConnection):
 
     def _can_move(self) -> bool:
         """Whether the connection can fail over unnoticed, without losing state that matters."""
-        session = self._session
-        # A subscriber can fail over only if it has a connect callback, in which redis-py's PubSub
-        # subscribes again.
-        if session.is_streaming:
-            return any(each() for each in self._callbacks)
-        return self.awaits_reply and not session.state.is_tracking
+        return (self.awaits_reply or self._session.is_streaming) and self._can_continue()
 
     def _check_not_closed(self, closes: int) -> None:
         if closes != self._closes:
@@ -536,7 +560,8 @@ class RedisPyConnection(FailoverConnection):
             self._connector = self._io_caller()
             await self._find_node(deadline, partial(self._check_not_closed, closes))
             self._connector = None
-            for reference in list(self._callbacks):
+            # A subscriber has continued where it was, so PubSub must not subscribe again.
+            for reference in () if self._session.is_streaming else list(self._callbacks):
                 if (callback := reference()) and inspect.isawaitable(result := callback(self)):
                     await result
         except BaseException:
@@ -632,7 +657,9 @@ class RedisPyConnection(FailoverConnection):
             return self._timeout_error()
         if isinstance(error, LinkError):
             return error.__cause__ or exceptions.ConnectionError(str(error))
-        if isinstance(error, GaveUpError):
+        if isinstance(error, failover_errors.MessagesMissedError):
+            translated = self._missed_error(error)
+        elif isinstance(error, GaveUpError):
             translated = self._lost_error(error)
         elif isinstance(error, UnresumableError):
             translated = OutcomeUnknownError(str(error))
@@ -645,6 +672,9 @@ class RedisPyConnection(FailoverConnection):
         if self._session.is_in_write:
             return UnreachableError(f"the request took effect once or not at all: {reason}")
         return NoNodeError(f"connection to {self._node} failed, nothing was written: {reason}")
+
+    def _missed_error(self, reason: object) -> Exception:
+        return MessagesMissedError(f"messages may have been missed, as a node has failed: {reason}")
 
     def _closed_error(self) -> Exception:
         if self._closed_in_write:

@@ -33,5 +33,9 @@ class NoNodeTimeoutError(NoNodeError, exceptions.TimeoutError):
     """The caller's timeout ran out. Nothing was written, so the request is safe to send again."""
 
 
+class MessagesMissedError(exceptions.ConnectionError):
+    """A subscriber may have missed messages. If it reads on, it is subscribed again."""
+
+
 class NotExactlyOnceWarning(RuntimeWarning):
     """The server is plain Redis, so the client behaves like redis-py."""

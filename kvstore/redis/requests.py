@@ -3,22 +3,11 @@
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any
 
-from redis.client import NEVER_DECODE
 from redis.exceptions import DataError
 
-from kvstore.failover.commands import (
-    BLOCKING_POPS,
-    STREAM_READS,
-    STREAMS_MAX,
-    Request,
-    find_new_entry_ids,
-    parse_request,
-)
-
-# The options of ``execute_command`` for a reply that may hold any bytes.
-UNDECODED: Final[dict[str, Any]] = {NEVER_DECODE: True}
+from kvstore.failover.commands import BLOCKING_POPS, STREAM_READS, Request, parse_request
 
 
 class PackedRequests(list[bytes]):
@@ -42,25 +31,6 @@ def will_block(args: tuple[Any, ...]) -> bool:
 
 def _is_block_option(argument: object) -> bool:
     return argument == (b"BLOCK" if isinstance(argument, bytes) else "BLOCK")
-
-
-def list_id_lookups(args: tuple[Any, ...]) -> list[tuple[int, tuple[Any, ...]]]:
-    """For each ``$`` in a blocking XREAD, return its index and a request for the last entry.
-
-    With that entry's id in place of ``$``, the XREAD skips nothing if a failover repeats it. The
-    request's name is in bytes, so that redis-py neither caches nor converts the reply.
-    """
-    if command_name(args[0]) != b"XREAD":
-        return []
-    texts = [each.encode() if isinstance(each, str) else each for each in args]
-    found = find_new_entry_ids([each if isinstance(each, bytes) else b"" for each in texts])
-    lookups = [(at, (b"XREVRANGE", args[key_at], "+", "-", "COUNT", 1)) for key_at, at in found]
-    return [*lookups] if len(lookups) <= STREAMS_MAX else []
-
-
-def with_last_id(args: tuple[Any, ...], at: int, entries: list[Any]) -> tuple[Any, ...]:
-    """Return XREAD's arguments with the ``$`` at index ``at`` replaced, given the last entry."""
-    return *args[:at], entries[0][0] if entries else b"0-0", *args[at + 1 :]
 
 
 def split_requests(packed: object) -> list[Request]:

@@ -3,6 +3,9 @@
 redis-py runs each command, or whole pipeline, as ``connection.retry.call_with_retry(do, fail)``.
 ``do`` makes one attempt, and ``fail`` is called after each failed attempt. If ``fail`` raises,
 there are no more retries.
+
+A subscriber's call is not retried either, because ``fail`` subscribes again, and the application
+would not learn that it has missed messages.
 """
 
 from __future__ import annotations
@@ -15,7 +18,12 @@ from typing import Any
 from redis import RedisError
 
 from kvstore.failover.session import Session
-from kvstore.redis.errors import NoNodeError, OutcomeUnknownError
+from kvstore.redis.errors import (
+    MessagesMissedError,
+    NoNodeError,
+    NoNodeTimeoutError,
+    OutcomeUnknownError,
+)
 from kvstore.redis.interruptions import find_interruption, raise_interruption
 from kvstore.redis.pops import requeue
 
@@ -40,10 +48,12 @@ class GuardedRetry:
         return deepcopy(self.policy, memo)
 
     def call_with_retry(self, do: Any, fail: Any, *args: Any, **options: Any) -> Any:
-        batch_count = self._session.batch_count
+        batch_count, was_subscribed = self._session.batch_count, self._is_subscribed
 
         def on_failure(error: Exception, *details: Any) -> Any:
-            if self._may_retry(error, batch_count):
+            if self._is_quiet_channel(error):
+                return None
+            if self._may_retry(error, batch_count) and not was_subscribed:
                 return fail(error, *details)
             # Do not retry. Still call redis-py's ``fail`` callback, because it resets the
             # connection. But ignore what ``fail`` raises: a WatchError would wrongly tell the
@@ -59,13 +69,20 @@ class GuardedRetry:
                 connection.disconnect()
             raise
 
-    def _may_retry(self, error: Exception, batch_count: int) -> bool:
+    @property
+    def _is_subscribed(self) -> bool:
+        return self._session.subscriptions.is_subscribed
+
+    def _is_quiet_channel(self, error: Exception) -> bool:
+        """Whether a subscriber's wait has only timed out, so that it must stay connected."""
         raise_interruption(error)
+        return isinstance(error, NoNodeTimeoutError) and self._is_subscribed
+
+    def _may_retry(self, error: Exception, batch_count: int) -> bool:
         has_written = self._session.batch_count != batch_count
         has_used_failover_timeout = type(error) is NoNodeError
-        return not (
-            has_written or has_used_failover_timeout or isinstance(error, OutcomeUnknownError)
-        )
+        is_final = isinstance(error, OutcomeUnknownError | MessagesMissedError)
+        return not (has_written or has_used_failover_timeout or is_final)
 
     def _abandon(self, error: BaseException, batch_count: int) -> Any:
         """Clean up after a call that has raised.
@@ -87,10 +104,12 @@ class AsyncGuardedRetry(GuardedRetry):
     """A ``GuardedRetry`` for ``redis.asyncio``, whose ``do`` and ``fail`` are awaited."""
 
     async def call_with_retry(self, do: Any, fail: Any, *args: Any, **options: Any) -> Any:
-        batch_count = self._session.batch_count
+        batch_count, was_subscribed = self._session.batch_count, self._is_subscribed
 
         async def on_failure(error: Exception, *details: Any) -> Any:
-            if self._may_retry(error, batch_count):
+            if self._is_quiet_channel(error):
+                return None
+            if self._may_retry(error, batch_count) and not was_subscribed:
                 return await fail(error, *details)
             with suppress(RedisError):
                 await fail(error, *details)

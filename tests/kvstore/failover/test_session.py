@@ -190,11 +190,8 @@ def test_client_uses_only_its_latest_credentials_after_reconnecting(lines, repla
             (line, True)
             for line in ("INCR n", "EVAL return 0", "CLIENT SETNAME me", "XREAD STREAMS s 0")
         ),
-        *(
-            (line, False)
-            for line in ("PUBLISH c m", "EVAL redis.call('PUBLISH') 0", "CLIENT kill id 1")
-        ),
-        *((line, False) for line in ("XREAD BLOCK 0 STREAMS s $", "ACL DELUSER u")),
+        *((line, True) for line in ("PUBLISH c m", "EVAL redis.call('PUBLISH') 0")),
+        *((line, False) for line in ("CLIENT kill id 1", "XREAD STREAMS s $", "ACL DELUSER u")),
     ],
 )
 def test_pending_request_may_move_to_another_node_only_if_it_is_safe_to_retry(line, is_safe):
@@ -275,3 +272,16 @@ def test_request_to_cancel_a_write_is_resent_after_a_temporary_refusal():
     assert sent(session.next_batch()) == [b"FENCE"]
     assert session.on_reply(b"OK 0") is PENDING
     assert sent(session.next_batch()) == [b"BATCH", b"INCR"]
+
+
+def test_ids_for_a_pipelined_xread_are_looked_up_after_the_requests_before_it():
+    session = session_with("GET k", "XREAD BLOCK 0 STREAMS a b c $ $ $")
+    assert sent(session.next_batch()) == [b"GET"]
+    session.on_reply(None)
+
+    assert sent(session.next_batch()) == [b"XREVRANGE"] * 3
+    assert [*session.unanswered()] == [False]
+    for reply in ([[b"5-1", []]], [], ReplyError("NOPERM no")):
+        assert session.on_reply(reply) is PENDING
+
+    assert requests_in(session.next_batch())[0][-3:] == [b"5-1", b"0-0", b"$"]

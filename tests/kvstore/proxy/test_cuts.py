@@ -203,24 +203,13 @@ def test_proxy_hides_a_second_link_cut_during_failover_from_the_client(
 @pytest.mark.parametrize("kind", WAIT_S_MAX)
 @pytest.mark.parametrize("scenario", [SUBSCRIBER], ids=_name)
 @pytest.mark.parametrize("step", STEPS)
-def test_subscriber_gets_no_partial_message_when_the_link_to_the_node_breaks(
+def test_subscriber_notices_nothing_when_the_link_to_the_node_breaks(
     nodes: Nodes, scenario: Scenario, kind: str, step: int
 ) -> None:
-    """The proxy resends an unconfirmed SUBSCRIBE. After the confirmation it disconnects the client."""
     node = nodes[False]
-    uncut = _uncut(node, scenario)
-    _, confirmation, message = uncut.sends
-    for cut in _cuts(uncut, kind, step):
+    for cut in _cuts(_uncut(node, scenario), kind, step):
         with _naming(cut):
-            outcome = run(node, scenario, node_cuts=[cut])
-
-            if cut.position < confirmation[-1]:
-                _check_unnoticed(scenario, outcome, WAIT_S_MAX[kind])
-            else:
-                has_message = cut.position == message[-1]
-                assert outcome.received == resp(_CONFIRMATION) + resp(_MESSAGE) * has_message
-                assert outcome.is_closed
-                assert outcome.wait_s <= WAIT_S_MAX[kind]
+            _check_unnoticed(scenario, run(node, scenario, node_cuts=[cut]), WAIT_S_MAX[kind])
 
 
 # ---- Impatient libraries ----

@@ -9,7 +9,6 @@ from contextlib import ExitStack
 
 import pytest
 
-from kvstore.failover.commands import STREAMS_MAX
 from tests.kvstore.proxy.application import CLOSED, Application
 from tests.kvstore.redis_client.proxy import Proxy as FaultyLink
 from tests.simulated.whole_system.cluster import Cluster
@@ -79,11 +78,12 @@ def proxy(link, start_proxy):
 
 
 @simulated
-def test_xread_that_could_skip_entries_in_a_failover_gets_an_error(app, link):
-    names = [f"s{number}" for number in range(STREAMS_MAX + 1)]
+def test_xread_that_could_skip_entries_in_a_failover_gets_an_error(app, link, direct):
+    direct.ask("ACL SETUSER ann on >secret ~* +xread")
+    app.ask("AUTH ann secret")
     link.hold_request(b"XREAD")
 
-    reply = app.ask(f"XREAD BLOCK 1000 STREAMS {' '.join(names)}" + " $" * len(names))
+    reply = app.ask("XREAD BLOCK 1000 STREAMS s $")
 
     assert "read from an id" in reply
 
@@ -148,9 +148,9 @@ def test_idle_client_can_still_be_killed_after_the_proxy_reconnects(app, link, d
     assert app.read() == CLOSED
 
 
-@pytest.mark.parametrize("line", ["SUBSCRIBE news", "MONITOR", "FOLLOW *", "CLIENT TRACKING ON"])
+@pytest.mark.parametrize("line", ["MONITOR", "FOLLOW *", "CLIENT TRACKING ON"])
 @simulated
-def test_proxy_closes_subscribers_and_monitors_when_their_node_link_breaks(app, link, line):
+def test_proxy_closes_a_client_whose_pushes_no_other_node_can_continue(app, link, line):
     app.ask(line)
 
     link.break_connections()
@@ -158,10 +158,42 @@ def test_proxy_closes_subscribers_and_monitors_when_their_node_link_breaks(app, 
     assert all(isinstance(each, bytes | list) for each in app.read_to_end())
 
 
-@pytest.mark.parametrize("line", ["SUBSCRIBE news", "CLIENT TRACKING ON"])
+@pytest.mark.parametrize("protocol", [2, 3])
 @simulated
-def test_proxy_sends_pending_replies_before_closing_a_resp3_subscriber(app, link, direct, line):
-    app.send("HELLO 3", line, "PING")
+def test_long_message_that_a_failure_cuts_off_arrives_whole(app, link, direct, protocol):
+    app.ask_all(f"HELLO {protocol}", "SUBSCRIBE news")
+    text = "".join(map(str, range(600_000)))
+    rests_bytes = [1_500_000, 500_000, 2_500_000]  # how much of it each connection delivers
+
+    def cut(client, data):
+        if rests_bytes and len(data) >= rests_bytes[0]:
+            client.sendall(data[: rests_bytes.pop(0)])
+            raise OSError
+        if rests_bytes:
+            rests_bytes[0] -= len(data)
+        client.sendall(data)
+
+    link.on_reply = cut
+    direct.ask_all(f"PUBLISH news {text}", "PUBLISH news end")
+
+    assert [app.read()[2] for _ in range(2)] == [text.encode(), b"end"]
+    assert not rests_bytes
+
+
+@simulated
+def test_proxy_closes_a_subscriber_that_no_node_continues(app, link, direct):
+    direct.ask("ACL SETUSER ann on >secret &news +subscribe")
+    app.ask_all("AUTH ann secret", "SUBSCRIBE news")
+    link.hold_request(b"RESUBSCRIBE", lambda: direct.ask("ACL SETUSER ann resetchannels"))
+
+    link.break_connections()
+
+    assert app.read_to_end() == []
+
+
+@simulated
+def test_proxy_sends_pending_replies_before_closing_a_tracking_client(app, link, direct):
+    app.send("HELLO 3", "CLIENT TRACKING ON", "PING")
     while app.read() != b"PONG":
         pass
     link.lose_reply(b"INCR")

@@ -1,14 +1,11 @@
-"""Subscribers behind ``kv-proxy``, and those of ``kvstore.redis``, while real nodes stop as planned.
+"""Subscribers behind ``kv-proxy``, and those of ``kvstore.redis``, while real nodes stop or crash.
 
-Every kind of subscriber listens to every kind of publisher in one run. The nodes' side alone is in
-``tests/kvstore/node/feeds/test_handover.py``.
+Every kind of subscriber listens to every kind of publisher in one run.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
-import signal
 import threading
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
@@ -49,14 +46,12 @@ def stop(cluster, node) -> None:
     cluster.kill(node)
 
 
-def node_of_subscribers(cluster, channel="end"):
-    """Return the node that has the subscribers. PUBLISH counts only a node's local subscribers."""
-
-    def count_at(node) -> int:
+def node_of_subscribers(cluster):
+    def has_subscriber(node) -> bool:
         with Application(node.port) as app:
-            return app.ask(f"PUBLISH {channel} ignored")
+            return b" sub=" in app.ask("CLIENT LIST TYPE pubsub")
 
-    return eventually(lambda: next(filter(count_at, cluster.nodes), None), "a node has them")
+    return eventually(lambda: next(filter(has_subscriber, cluster.nodes), None), "a node has them")
 
 
 class Traffic:
@@ -183,11 +178,7 @@ class Subscriber:
             assert not self.is_closed
             assert Counter(name.decode() for name, _ in streams()) == self.channels
             for name, got in streams():
-                # Messages are ordered only within one node, so sort those of publishers that have
-                # moved to another node.
-                has_moved = not name.startswith(b"c.node")
-                order = partial(sorted, key=lambda each: (len(each), each)) if has_moved else list
-                assert order(got) == traffic.sent[name], name
+                assert got == traffic.sent[name], name
 
 
 @pytest.fixture
@@ -227,10 +218,15 @@ def subscribers_of_all_kinds(connect, channels):
 
 
 @pytest.mark.parametrize(
-    "stops_count", [1, pytest.param(4, marks=pytest.mark.exhaustive)], ids=["one", "rolling"]
+    ("end_node", "stops_count"),
+    [
+        pytest.param(stop, 1, id="stop"),
+        pytest.param(Cluster.kill, 1, id="kill"),
+        pytest.param(stop, 4, id="rolling", marks=pytest.mark.exhaustive),
+    ],
 )
-def test_proxied_subscribers_get_each_message_once_across_a_graceful_node_stop(
-    stack, start_proxy, connect, pool, traffic, stops_count
+def test_proxied_subscribers_get_each_message_once_when_their_node_ends(
+    stack, start_proxy, connect, pool, traffic, end_node, stops_count
 ):
     cluster = stack.enter_context(Cluster(3, args=[EVENTS]))
     proxy = start_proxy(cluster.nodes)
@@ -245,7 +241,7 @@ def test_proxied_subscribers_get_each_message_once_across_a_graceful_node_stop(
 
     for left in reversed(range(stops_count)):
         traffic.await_more()
-        stop(cluster, node := node_of_subscribers(cluster))
+        end_node(cluster, node := node_of_subscribers(cluster))
         traffic.await_more(but=node)
         if left:
             cluster.restart(node)
@@ -322,13 +318,13 @@ def test_subscriber_never_silently_misses_a_message_while_moving_to_another_node
     subscriber.ask_all("AUTH ann secret", "SUBSCRIBE news")
     publish = partial(operator.ask, "PUBLISH news between")
     if fault == "lost reply":
-        link.lose_reply(b"ticket/", publish)
+        link.lose_reply(b"RESUBSCRIBE", publish)
     elif fault == "refused once":
-        link.hold_request(b"ticket/", publish, b"-GONE no\r\n")
+        link.hold_request(b"RESUBSCRIBE", publish, b"-GONE no\r\n")
     elif fault == "revoked":
-        link.hold_request(b"ticket/", partial(operator.ask, "ACL SETUSER ann resetchannels"))
+        link.hold_request(b"RESUBSCRIBE", partial(operator.ask, "ACL SETUSER ann resetchannels"))
     else:  # the other nodes restart, and so lose their message backlogs
-        link.hold_request(b"ticket/", lambda: has_restarted.wait(ANSWER_S))
+        link.hold_request(b"RESUBSCRIBE", lambda: has_restarted.wait(ANSWER_S))
     has_restarted = threading.Event()
 
     stop(cluster, cluster.nodes[0])
@@ -338,7 +334,7 @@ def test_subscriber_never_silently_misses_a_message_while_moving_to_another_node
 
     if fault in ("restarted", "revoked"):
         assert subscriber.read_to_end() == []
-        assert "no node has continued the subscriptions" in proxy.log()
+        assert "no node can continue the subscriptions" in proxy.log()
     else:
         assert subscriber.read() == [b"message", b"news", b"between"]
         publish()
@@ -352,18 +348,14 @@ def test_proxy_disconnects_a_client_whose_subscription_cannot_move_to_another_no
 ):
     cluster = stack.enter_context(Cluster(3))
     proxy = start_proxy(cluster.nodes)
-    subscriber, others = connect(proxy), [connect(proxy) for _ in range(3)]
-    subscriber.ask("SUBSCRIBE end")
+    others = [connect(proxy) for _ in range(3)]
     for app, line in zip(others, ("MONITOR", "FOLLOW *", "CLIENT TRACKING ON"), strict=True):
         app.ask_all("HELLO 3", "SUBSCRIBE news", line)
 
     stop(cluster, cluster.nodes[0])
+
     for app in others:
         app.read_to_end()
-    cluster.restart(cluster.nodes[0])
-    os.kill(node_of_subscribers(cluster).pid, signal.SIGKILL)
-
-    assert {frame[2] for frame in subscriber.read_to_end()} <= {b"ignored"}
 
 
 @pytest.mark.exhaustive

@@ -155,9 +155,7 @@ def test_short_node_stall_neither_drops_a_subscriber_nor_repeats_a_message(pool_
     assert counter.call("INCR", "n") == 2
 
     assert publisher.read() == 1
-    assert len(moves()) == 1
-    # The publisher may be at another node by now, which has no local subscriber to count.
-    assert publisher.call("PUBLISH", "news", "second") in (0, 1)
+    assert publisher.call("PUBLISH", "news", "second") == 1
     assert [subscriber.read()[2] for _ in range(2)] == [b"first", b"second"]
 
 

@@ -218,11 +218,13 @@ def test_blocked_xread_at_the_end_of_a_stream_misses_no_entry_in_a_failover(
     assert client.xread({"s": "$", "new": "$"}, block=5000) == [["s", [("2-1", {"f": "v"})]]]
 
 
-def test_pipelined_xread_at_the_end_of_a_stream_raises_in_a_failover(r, proxy):
-    proxy.hold_request(b"XREAD")
+def test_pipelined_xread_at_the_end_of_a_stream_misses_no_entry_either(connect, url, proxy, direct):
+    proxy.hold_request(b"XREAD", meanwhile=lambda: direct.xadd("s", {"f": "v"}, id="2-1"))
+    pipeline = connect(url, protocol=2, decode_responses=True).pipeline(False)
 
-    with pytest.raises(OutcomeUnknownError, match="read from an id"):
-        r.pipeline(False).xread({"s": "$"}, block=5000).execute()
+    replies = pipeline.xadd("s", {"f": b"\xff"}, id="1-1").xread({"s": "$"}, block=5000).execute()
+
+    assert replies == ["1-1", [["s", [("2-1", {"f": "v"})]]]]
 
 
 def test_write_raises_an_error_if_its_large_reply_is_lost(connect, url, proxy, direct):
@@ -493,7 +495,7 @@ def test_health_check_sends_ping_before_a_request(connect, url, proxy):
 
 
 @pytest.mark.parametrize("fault", ["closed", "silent", "closed, then silent"])
-def test_subscriber_resubscribes_after_its_connection_fails(connect, url, proxy, direct, fault):
+def test_subscriber_continues_after_its_connection_fails(connect, url, proxy, direct, fault):
     pubsub = connect(url, silence_timeout=0.3 if "silent" in fault else 20).pubsub()
     pubsub.subscribe("news")
     assert next_message(pubsub) == ("subscribe", 1)
@@ -501,10 +503,52 @@ def test_subscriber_resubscribes_after_its_connection_fails(connect, url, proxy,
     proxy.is_silent = "silent" in fault
     if "closed" in fault:
         proxy.break_connections()
-
-    assert next_message(pubsub) == ("subscribe", 1)
     direct.publish("news", "hello")
+
     assert next_message(pubsub) == ("message", b"hello")
+
+
+def test_subscriber_gets_the_confirmation_that_a_failure_has_lost(r, proxy, direct):
+    pubsub = r.pubsub()
+    pubsub.subscribe("news")
+    assert next_message(pubsub) == ("subscribe", 1)
+    proxy.lose_reply(b"PSUBSCRIBE", meanwhile=lambda: direct.publish("news", "hello"))
+
+    pubsub.psubscribe("more*")
+
+    assert [next_message(pubsub) for _ in range(2)] == [("message", b"hello"), ("psubscribe", 2)]
+
+
+def test_push_handler_gets_each_message_once_in_a_failover(connect, url, proxy, direct):
+    pushes = []
+
+    async def append(push):
+        pushes.append(push)
+
+    handler = append if connect.is_asyncio else pushes.append
+    pubsub = connect(url, protocol=3).pubsub(push_handler_func=handler)
+    pubsub.subscribe("news")
+
+    for count in range(1, 4):
+        while len(pushes) < count:
+            pubsub.get_message(timeout=0.05)
+        proxy.break_connections()
+        direct.publish("news", count)
+
+    assert [push[2] for push in pushes] == [1, b"1", b"2"]
+
+
+def test_subscriber_that_has_missed_messages_gets_an_error_despite_retries(connect, proxy):
+    pubsub = connect(f"redis://{proxy.address}", retry=connect.retry(3)).pubsub()
+    pubsub.subscribe("news")
+    assert next_message(pubsub) == ("subscribe", 1)
+    proxy.hold_request(b"RESUBSCRIBE", reply=b"-GONE no\r\n")
+
+    proxy.break_connections()
+
+    with pytest.raises(kvstore.redis.MessagesMissedError):
+        next_message(pubsub)
+    assert next_message(pubsub) == ("subscribe", 1)
 
 
 def test_unsubscribing_during_a_reconnect_does_not_lose_the_other_subscriptions(
@@ -524,7 +568,9 @@ def test_unsubscribing_during_a_reconnect_does_not_lose_the_other_subscriptions(
 
         proxy.break_connections()
 
-        assert [next_message(pubsub) for _ in range(2)] == [("unsubscribe", 0), ("subscribe", 1)]
+        assert next_message(pubsub) == ("unsubscribe", 1)
+        direct.publish("news", "hello")
+        assert next_message(pubsub) == ("message", b"hello")
 
 
 # ---- What the client refuses, or can't decode ----

@@ -207,7 +207,7 @@ def test_blpop_gets_its_element_even_if_the_connection_was_silently_dropped(conn
 
 
 @simulated
-def test_subscriber_resubscribes_after_its_connection_is_silently_dropped(connect, proxy, direct):
+def test_subscriber_continues_after_its_connection_is_silently_dropped(connect, proxy, direct):
     pubsub = connect(f"redis://{proxy.address}", silence_timeout=SILENCE_S).pubsub()
     pubsub.subscribe("news")
     assert pubsub.get_message(timeout=WAIT_TIMEOUT_S)["type"] == "subscribe"
@@ -219,7 +219,7 @@ def test_subscriber_resubscribes_after_its_connection_is_silently_dropped(connec
     direct.publish("news", "lost")
     while (message := pubsub.get_message(timeout=0.05)) is None:
         pass
-    assert message["type"] == "subscribe"
+    assert message["data"] == b"lost"
 
 
 @simulated

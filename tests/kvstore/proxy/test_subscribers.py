@@ -1,0 +1,87 @@
+"""Subscribers behind ``kv-proxy`` and of ``kvstore.redis`` continue soon when their node fails.
+
+These tests run on the simulator, whose times are exact.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from unittest import mock
+
+import pytest
+
+import kvstore.redis
+from kvstore.failover.detector import Detector
+from tests.kvstore.proxy.test_hangs import HANG_S, connect, hang, lead_at_node_of, start_proxy
+from tests.simulated.whole_system.cluster import PROXY_ADDRESS, Cluster, eventually
+from tests.simulated.whole_system.connections import Connection
+from tests.simulated.whole_system.simulated import simulated, simulator  # noqa: F401
+
+pytestmark = pytest.mark.proof
+
+
+@pytest.mark.parametrize("driver", ["proxy", "library"])
+@pytest.mark.parametrize(("fault", "wait_s_max"), [("kill", 0.5), ("hang", 1)])
+@simulated
+def test_subscriber_soon_continues_after_its_node_fails(driver, fault, wait_s_max) -> None:
+    """The node is also the primary, and the subscriber sends nothing that would show the failure."""
+    cluster = Cluster.found()
+    client = connect(cluster, driver)
+    node = lead_at_node_of(cluster, client)
+    other = next(each for each in cluster.nodes if each is not node)
+    publisher = kvstore.redis.Redis(*other.address)
+    pubsub = client.pubsub()
+    pubsub.subscribe("news")
+    messages = pubsub.listen()
+    assert next(messages)["type"] == "subscribe"
+    publisher.publish("news", "before")
+    assert next(messages)["data"] == b"before"
+    assert pubsub.get_message(timeout=2) is None  # The failure detectors measure the delays.
+
+    began_s = time.monotonic()
+    node.kill() if fault == "kill" else hang(node, HANG_S)
+    thread = threading.Thread(target=publisher.publish, args=("news", "during"))
+    thread.start()
+
+    assert next(messages)["data"] == b"during"
+    assert time.monotonic() - began_s < wait_s_max
+    thread.join()
+    assert pubsub.get_message(timeout=HANG_S + 1) is None
+    assert publisher.publish("news", "after") == 1
+    assert next(messages)["data"] == b"after"
+
+
+@simulated
+def test_subscriber_that_reads_nothing_leaves_a_node_that_has_failed() -> None:
+    cluster = Cluster.found()
+    start_proxy(cluster)
+    subscriber, publisher = Connection(PROXY_ADDRESS), Connection(PROXY_ADDRESS)
+    subscriber.call("SUBSCRIBE", "news")
+    messages = [b"%d" % number * 200_000 for number in range(20)]
+    for message in messages:
+        publisher.call("PUBLISH", "news", message)
+    publisher.close()
+
+    cluster.nodes[0].kill()
+
+    eventually(
+        lambda: any(each.call("CLIENT", "LIST", "TYPE", "pubsub") for each in cluster.nodes[1:]),
+        "the subscriber has moved",
+    )
+    assert [subscriber.read()[2] for _ in messages] == messages
+
+
+@simulated
+def test_idle_subscribers_share_their_probes() -> None:
+    cluster = Cluster.found()
+    start_proxy(cluster)
+    subscribers = [Connection(PROXY_ADDRESS) for _ in range(30)]
+    for each in subscribers:
+        each.call("SUBSCRIBE", "news")
+        time.sleep(0.03)
+
+    with mock.patch.object(Detector, "_probe", autospec=True, side_effect=Detector._probe) as probe:
+        time.sleep(2)
+
+    assert 0 < probe.call_count <= 30
