@@ -315,7 +315,8 @@ class Session:
     @property
     def is_blocked(self) -> bool:
         """Whether no reply is due soon: there is no request, or the next is one like BLPOP."""
-        return not self.in_flight or self.in_flight[0][0] in BLOCKING
+        due = self.in_flight or self.subscriptions.unanswered
+        return not due or due[0][0] in BLOCKING
 
     @property
     def blocked_since_s(self) -> float | None:
@@ -329,14 +330,6 @@ class Session:
     def needs_resume(self) -> bool:
         """Whether the requests in flight may have written, so that a retry must say it is one."""
         return bool(self.in_flight) and self._has_header
-
-    @property
-    def awaits_write(self) -> bool:
-        """Whether a non-blocking request that may write is waiting for its reply.
-
-        That reply should come soon, so it is worth waiting for before leaving a stopping node.
-        """
-        return self._has_header and not self.is_blocked
 
     @property
     def would_skip_entries(self) -> bool:

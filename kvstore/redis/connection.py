@@ -412,7 +412,9 @@ class RedisPyConnection(FailoverConnection):
     # ---- Failing over ----
 
     async def _open(self) -> None:
-        await self._run(None, Deadline.after(self._reply_timeout_s))
+        # If a subscriber's failover is cancelled, its next read goes on with it.
+        closes = not self._is_movable_subscriber
+        await self._run(None, Deadline.after(self._reply_timeout_s), closes=closes)
 
     async def _run(
         self, read: Callable[[], Awaitable[Any]] | None, deadline: Deadline, *, closes: bool = True

@@ -162,7 +162,7 @@ class NodeConnection(asyncio.Protocol):
         client.unacked_pops.on_disconnect(was_reset=exc is not None)
         del service.clients[client.id]
         if client.output_buffer is not None:
-            client.cancel_push_feeds()
+            client.cancel_push_feeds(may_resume=True)
         if service.store.deliveries:
             service.pop_acks.cron()
             self._node.feed("PING")

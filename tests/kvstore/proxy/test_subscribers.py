@@ -5,13 +5,15 @@ These tests run on the simulator, whose times are exact.
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
+from contextlib import suppress
 from unittest import mock
 
 import pytest
 
-import kvstore.redis
+import kvstore.redis.asyncio
 from kvstore.failover.detector import Detector
 from tests.kvstore.proxy.test_hangs import HANG_S, connect, hang, lead_at_node_of, start_proxy
 from tests.simulated.whole_system.cluster import PROXY_ADDRESS, Cluster, eventually
@@ -50,6 +52,50 @@ def test_subscriber_soon_continues_after_its_node_fails(driver, fault, wait_s_ma
     assert pubsub.get_message(timeout=HANG_S + 1) is None
     assert publisher.publish("news", "after") == 1
     assert next(messages)["data"] == b"after"
+
+
+@pytest.mark.parametrize("driver", ["proxy", "library"])
+@simulated
+def test_subscriber_waits_out_the_loss_of_the_majority(driver) -> None:
+    cluster = Cluster.found()
+    client = connect(cluster, driver)
+    old, new = client.pubsub(), client.pubsub()
+    old.subscribe("news")
+    assert next(old.listen())["type"] == "subscribe"
+    thawed = [hang(node, 20) for node in cluster.nodes[1:]]
+
+    new.subscribe("news")
+    assert next(new.listen())["type"] == "subscribe"
+
+    for thread in thawed:
+        thread.join()
+    assert old.get_message(timeout=1) is None
+    client.publish("news", "after")
+    assert [next(each.listen())["data"] for each in (old, new)] == [b"after"] * 2
+
+
+@simulated
+def test_asyncio_subscriber_misses_nothing_if_its_reads_are_cancelled_during_a_failover() -> None:
+    cluster = Cluster.found()
+    publisher = kvstore.redis.Redis(*cluster.nodes[1].address)
+
+    async def listen() -> None:
+        pubsub = kvstore.redis.asyncio.Redis.from_url(f"redis://{cluster.endpoints}").pubsub()
+        await pubsub.subscribe("news")
+        assert (await pubsub.get_message(timeout=None))["type"] == "subscribe"
+        cluster.nodes[0].kill()
+        publisher.publish("news", "during")
+
+        for timeout_ms in range(1, 1000):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_ms / 1000):
+                    message = await pubsub.get_message(timeout=None)
+                break
+
+        assert timeout_ms > 1
+        assert message["data"] == b"during"
+
+    asyncio.run(listen())
 
 
 @simulated
