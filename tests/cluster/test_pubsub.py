@@ -29,7 +29,7 @@ def test_subscribers_at_all_nodes_get_published_messages_in_order() -> None:
                 publisher.send("PUBLISH", "news", str(number))
             publisher.send("EXEC")
             *_, counts = islice(publisher.replies(), MESSAGES + 2)
-            assert counts == [2] * MESSAGES, "as in Redis Cluster, those at this node"
+            assert counts == [2 * len(listeners)] * MESSAGES
         expected = [
             message
             for number in range(MESSAGES)

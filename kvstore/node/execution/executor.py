@@ -65,6 +65,7 @@ _MULTI: Final = registry.COMMANDS["MULTI"]
 _UNLOGGED: Final = frozenset(("EXEC", "TOP", "MEMORY|SCAN", "ONCE|PROBE"))
 # Up to this many ACL commands in a row share one wait for the other nodes.
 ACL_GROUP_MAX: Final = 100
+SUBSCRIBE_GROUP_MAX: Final = 1000  # Up to this many SUBSCRIBEs in a row share one commit.
 
 
 class Executor:
@@ -218,7 +219,8 @@ class Executor:
         if request is not None:
             return self._execute_request(request, start)
         if resubscribes or "subscribes" in spec.flags:
-            return end, self._subscribe(FUNCTIONS[spec.name], first)
+            group = [first, *self._take_same_subscriptions(items, start, spec)]
+            return start + len(group), self._subscribe(FUNCTIONS[spec.name], group)
         return self._execute_on_thread(items, start, spec)
 
     def _execute_on_thread(
@@ -468,14 +470,31 @@ class Executor:
 
     # ---- Commands that turn the connection into a stream ----
 
-    def _subscribe(self, handler: Callable[[Client, Argv], Reply], argv: Argv) -> Iterable[Encoded]:
-        """Run a command such as SUBSCRIBE. Its replies are sent as push messages."""
+    def _take_same_subscriptions(
+        self, items: Sequence[ParsedRequest], start: int, spec: CommandSpec
+    ) -> Iterator[Argv]:
+        """Yield the commands after a SUBSCRIBE or the like that can share its commit."""
+        first = cast("Argv", items[start])
+        if spec.name not in pubsub_commands.SUBSCRIPTION_KINDS or len(first) == 1:
+            return
+        for item in items[start + 1 : start + SUBSCRIBE_GROUP_MAX]:
+            if isinstance(item, KVError) or len(item) == 1 or _find_spec(item) is not spec:
+                return
+            if admission.admit(self._client, item) is not spec:
+                return
+            yield item
+
+    def _subscribe(
+        self, handler: Callable[[Client, Argv], Reply], group: Sequence[Argv]
+    ) -> Iterable[Encoded]:
+        """Run commands such as SUBSCRIBE as one command. The replies are sent as push messages."""
+        argv = [group[0][0], *(arg for each in group for arg in each[1:])]
         if (
             self._client.wire_protocol == "lines"
             and "resp" in (spec := registry.lookup(argv)).flags
         ):
             text = f"{spec.name} needs Redis' protocol: use redis-cli"
-            yield from self._reject([argv], BadRequestError(text))
+            yield from self._reject(group, BadRequestError(text))
             return
         yield b""  # Flush all earlier replies first.
 
@@ -485,9 +504,10 @@ class Executor:
             self._service.access.check_subscriptions(self._client)
 
         if error := self.runner.run_with_retry(subscribe, needs_primary=False):
-            yield from self._reject([argv], error)
+            yield from self._reject(group, error)
         else:
-            request_stats.record_local_command(self._client, argv, None)
+            for each in group:
+                request_stats.record_local_command(self._client, each, None)
 
     def _prepare_for_pushes(self) -> None:
         """Open the output buffer, through which a subscribing client gets its messages.

@@ -27,7 +27,7 @@ from kvstore.protocol.subscription_kind import SubscriptionKind
 from kvstore.store.commands.dispatch import parse_command
 from kvstore.store.commands.registry import command_name
 
-_SUBSCRIPTION_KINDS: Final = {
+SUBSCRIPTION_KINDS: Final = {
     "SUBSCRIBE": SubscriptionKind.CHANNEL,
     "UNSUBSCRIBE": SubscriptionKind.CHANNEL,
     "PSUBSCRIBE": SubscriptionKind.PATTERN,
@@ -48,7 +48,7 @@ class Caller(Protocol):
 @handles("PSUBSCRIBE")
 @handles("SSUBSCRIBE")
 def _subscribe(client: Client, argv: Argv) -> Reply:
-    service, kind = client.service, _SUBSCRIPTION_KINDS[command_name(argv[0])]
+    service, kind = client.service, SUBSCRIPTION_KINDS[command_name(argv[0])]
     feeds, subscriptions = service.feeds, [(kind, name) for name in argv[1:]]
     # A witness has no data, and serves only Sentinel's clients.
     if service.settings.witness or not feeds.subscribers.needs_log(client, argv[1:]):
@@ -71,7 +71,7 @@ def _catch_up_with_level(service: Service) -> None:
 @handles("PUNSUBSCRIBE")
 @handles("SUNSUBSCRIBE")
 def _unsubscribe(client: Client, argv: Argv) -> Reply:
-    kind = _SUBSCRIPTION_KINDS[command_name(argv[0])]
+    kind = SUBSCRIPTION_KINDS[command_name(argv[0])]
     client.service.feeds.subscribers.unsubscribe(client, kind, argv[1:])
     return None
 
@@ -108,7 +108,7 @@ def _resubscribe(client: Client, argv: Argv) -> Reply:
             raise BadRequestError("the kind must be SUBSCRIBE, PSUBSCRIBE or SSUBSCRIBE")
         if error := service.access.refusal(client, parse_command([command, name])):
             raise error
-        subscriptions.append((_SUBSCRIPTION_KINDS[command.decode()], name))
+        subscriptions.append((SUBSCRIPTION_KINDS[command.decode()], name))
     if service.settings.witness or INVALIDATION_CHANNEL in argv[6::2]:
         raise ChangesGoneError("this node can't replay these messages: subscribe again")
     _catch_up_with_level(service)
@@ -214,6 +214,6 @@ def subscribed_mode_error(client: Client, spec: CommandSpec, argv: Argv) -> BadR
     )
 
 
-_ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(("PING", "QUIT", "RESET", *_SUBSCRIPTION_KINDS))
+_ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(("PING", "QUIT", "RESET", *SUBSCRIPTION_KINDS))
 # For these commands, Redis' error message includes the subcommand, as in 'client|list'.
 _CONTAINERS: Final = frozenset(("CLIENT", "CLUSTER", "COMMAND", "CONFIG", "PUBSUB"))

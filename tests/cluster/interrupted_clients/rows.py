@@ -355,18 +355,18 @@ class LineFeed(Feed):
 
 
 class Subscriptions(Feed):
-    """Pub/sub stores no messages, so only messages published after the disturbance are checked."""
-
     def begin(self) -> None:
         for command in ("SUBSCRIBE", "SSUBSCRIBE", "PSUBSCRIBE"):
             self.client.call(command, f"{self.name}:{command}")
 
-    def check(self) -> None:
-        for node in self.cluster.nodes:
-            for command in ("SUBSCRIBE", "SSUBSCRIBE", "PSUBSCRIBE"):
-                publish = "SPUBLISH" if command == "SSUBSCRIBE" else "PUBLISH"
-                node.call(publish, f"{self.name}:{command}", f"{command} at {node}")
-                self.assert_hears_of([f"{command} at {node}"], self.client.read)
+    def write(self, client: Client, key: str) -> None:
+        for command in ("SUBSCRIBE", "SSUBSCRIBE", "PSUBSCRIBE"):
+            publish = "SPUBLISH" if command == "SSUBSCRIBE" else "PUBLISH"
+            client.call(publish, f"{self.name}:{command}", f"{key} for {command}")
+
+    def assert_hears_of(self, keys: Iterable[str], read: Callable[[], object]) -> bool:
+        commands = "SUBSCRIBE", "SSUBSCRIBE", "PSUBSCRIBE"
+        return super().assert_hears_of([f"{k} for {each}" for k in keys for each in commands], read)
 
 
 class Monitor(Feed):

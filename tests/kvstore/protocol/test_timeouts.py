@@ -24,7 +24,7 @@ ORDERS = {
         "node.feeds.blocking.pop_acks.POLL_S + node.feeds.blocking.pop_acks.ACK_DELAY_S"
         " < node.server_commands.migration_commands.POP_ACK_WAIT_S"
     ),
-    "a subscriber's ticket would expire during its move": (
+    "a subscriber would give up during its move": (
         "node.connections.client_mover.MOVE_S_MAX + node.feeds.subscribers.COMMIT_WAIT_S"
         " < protocol.timeouts.FAILOVER_TIMEOUT_S"
     ),

@@ -46,6 +46,47 @@ READS_WITHOUT_A_LEASE: Final = Mutant(
 
 MUTANTS: Final = (
     READS_WITHOUT_A_LEASE,
+    # ---- Subscribers ----
+    Mutant(
+        "late-attempt-takes-a-subscriber",
+        "a late command of an earlier attempt changes a subscriber that has moved on",
+        "kvstore/store/state/subscriptions.py",
+        "(row.attempt, row.serial) < (command.attempt, command.serial)",
+        "(row.attempt, row.serial) != (command.attempt, command.serial)",
+        "tests/kvstore/node/feeds/test_subscribers.py::test_late_command_of_an_earlier_attempt_is_ignored",
+    ),
+    Mutant(
+        "replay-with-a-gap",
+        "a node replays a backlog that begins after the subscriber's position",
+        "kvstore/node/feeds/message_backlog.py",
+        "max(self.first_index, dropped_index + 1)",
+        "max(self.first_index, 0)",
+        "tests/kvstore/node/feeds/test_subscribers.py::test_resume_is_refused_if_it_is_not_safe",
+    ),
+    Mutant(
+        "subscriber-of-another-user",
+        "a user who knows another user's position takes over that subscriber",
+        "kvstore/node/feeds/subscribers.py",
+        "self.secret + self.client.user_name",
+        "self.secret",
+        "tests/kvstore/node/feeds/test_subscribers.py::test_resume_is_refused_if_it_is_not_safe",
+    ),
+    Mutant(
+        "replay-repeats-messages",
+        "a replay includes the messages that the subscriber has read",
+        "kvstore/node/feeds/pubsub.py",
+        "in items[skipped_count:]]",
+        "in items]",
+        "tests/kvstore/node/feeds/test_subscribers.py::test_subscriber_continues_after_the_messages_that_it_has_read",
+    ),
+    Mutant(
+        "subscriber-outlives-a-snapshot",
+        "a subscriber stays connected although its node has skipped entries",
+        "kvstore/node/feeds/subscribers.py",
+        "in [*self._by_client.values()]:",
+        "in []:",
+        "tests/kvstore/node/feeds/test_subscribers.py::test_subscriber_that_may_miss_messages_is_closed",
+    ),
     # ---- An answer comes after its effect ----
     Mutant(
         "script-broadcasts-during-pause",

@@ -328,16 +328,15 @@ def test_subscriber_whose_permission_is_revoked_during_subscribe_is_disconnected
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     acl(server, "SETUSER", "ann", "on", ">pw", "&news", "+subscribe")
-    subscribe = server.service.feeds.pubsub.subscribe
+    prepare = server.service.feeds.pubsub.prepare
 
-    def change_user(*arguments: Any) -> None:  # runs after the permission check
+    def change_user(*arguments: Any) -> object:  # runs after the permission check
         acl(server, "SETUSER", "ann", "resetchannels")
-        subscribe(*arguments)
+        return prepare(*arguments)
 
     client = ann_on(server)
-    monkeypatch.setattr(server.service.feeds.pubsub, "subscribe", change_user)
+    monkeypatch.setattr(server.service.feeds.pubsub, "prepare", change_user)
     client.send_lines("SUBSCRIBE news")
-    client.expect("*3 $9 subscribe $4 news :1")
     assert client.file.read() == b""
 
 

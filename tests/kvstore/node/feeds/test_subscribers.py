@@ -119,6 +119,17 @@ def test_late_command_of_an_earlier_attempt_is_ignored(dial, commit):
     assert [count_at(dial(is_plain=True), each) for each in "ab"] == [1, 0]
 
 
+def test_pipelined_subscribes_share_a_log_entry(dial, node):
+    app = dial("ACL SETUSER ann on nopass +@all &a &b", "AUTH ann any", is_plain=True)
+    node.entries.clear()
+
+    first, second, third = app.ask_all("SUBSCRIBE a", "SUBSCRIBE b", "SUBSCRIBE c")
+
+    assert [first, second] == [[b"subscribe", b"a", 1], [b"subscribe", b"b", 2]]
+    assert third.startswith("NOPERM")
+    assert len(node.entries) == 1
+
+
 def test_subscribers_that_leave_together_share_log_entries(server, dial, node, monkeypatch):
     apps, calls = [dial("SUBSCRIBE a", is_plain=True) for _ in range(5)], []
     monkeypatch.setattr(node, "call_soon", calls.append)
