@@ -22,6 +22,7 @@ from kvstore.errors import (
     KVError,
     NoPrimaryError,
     NotYetKnownError,
+    TooLargeError,
 )
 from kvstore.node.access.users import default_user
 from kvstore.node.client_state.batch_session import ResumeRequest
@@ -215,7 +216,7 @@ class Executor:
             if not spec.runs_on_loop(first):
                 raise WouldBlockError
             return start + 1, self._execute_local(spec, first)
-        request, end = next_request(client, items, start, spec)
+        request, _ = next_request(client, items, start, spec)
         if request is not None:
             return self._execute_request(request, start)
         if resubscribes or "subscribes" in spec.flags:
@@ -503,7 +504,11 @@ class Executor:
             handler(self._client, argv)
             self._service.access.check_subscriptions(self._client)
 
-        if error := self.runner.run_with_retry(subscribe, needs_primary=False):
+        error = self.runner.run_with_retry(subscribe, needs_primary=False)
+        if isinstance(error, TooLargeError) and len(group) > 1:
+            for each in group:  # Only some of the commands may be too large.
+                yield from self._subscribe(handler, [each])
+        elif error:
             yield from self._reject(group, error)
         else:
             for each in group:
