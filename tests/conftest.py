@@ -18,13 +18,10 @@ import psutil
 import pytest
 from hypothesis import settings
 
-from kvstore.client import client
-from kvstore.client import pool as client_nodes
 from kvstore.client.login import Login
 from kvstore.manager.node_client import use_login
 from tests.ci_list import is_left_to_the_release
 from tests.raft.support.fixtures import restless_threads as restless_threads
-from tests.support.in_process.fake_cluster import Pauses
 from tests.support.processes.node_forks import fork_server_pids
 from tests.support.sampling import SEED_VARIABLE, run_seed
 from tests.support.times import TimeRecorder
@@ -204,12 +201,3 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 def pool_flags(request: pytest.FixtureRequest) -> list[str]:
     """Run a test of ``kv-proxy`` twice: without and with its connection pool."""
     return request.param
-
-
-@pytest.fixture
-def pauses(monkeypatch: pytest.MonkeyPatch) -> Pauses:
-    """Give the clients a fake clock that advances only when they sleep."""
-    clock = Pauses()
-    monkeypatch.setattr(client, "time", clock)
-    monkeypatch.setattr(client_nodes, "time", clock)
-    return clock

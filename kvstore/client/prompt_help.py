@@ -8,8 +8,8 @@ from textwrap import fill
 from typing import Final
 
 from kvstore.client import UNSUITABLE_COMMANDS
+from kvstore.client.client import SUBSCRIBE_COMMANDS
 from kvstore.client.prompt_transaction import TRANSACTION_COMMANDS
-from kvstore.client.subscription import SUBSCRIBE_COMMANDS
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.unsupported_commands import MISSING_TOP_LEVEL_COMMANDS, module_hint
 from kvstore.store.commands.registry import COMMANDS, matches_help_topic

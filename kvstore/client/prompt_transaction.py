@@ -16,7 +16,7 @@ from contextlib import closing
 from typing import Final
 
 from kvstore.client.client import UNSUITABLE_COMMANDS, KVStoreClient
-from kvstore.client.pool import NodeConnection
+from kvstore.client.node_connection import NodeConnection
 from kvstore.errors import BadRequestError, KVError, OutcomeUnknownError
 from kvstore.protocol.replies import OK, Argv, Reply, SimpleString
 from kvstore.store.commands.dispatch import validate

@@ -11,11 +11,11 @@ import sys
 from collections.abc import Iterator
 from typing import Final, cast
 
-from kvstore.client.client import KVStoreClient
+from kvstore.client.client import SUBSCRIBE_COMMANDS, KVStoreClient
 from kvstore.client.node_commands import execute_at, is_node_command, monitor
 from kvstore.client.prompt_transaction import TRANSACTION_COMMANDS
 from kvstore.client.repl import error_advice, format_key, format_push, format_reply, format_reply_to
-from kvstore.client.subscription import SUBSCRIBE_COMMANDS, subscribe
+from kvstore.client.subscription import subscribe
 from kvstore.client.terminal_output import print_error, print_text
 from kvstore.errors import KVError, OutcomeUnknownError
 from kvstore.protocol.replies import Argv, NullArray, Reply

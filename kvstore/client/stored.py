@@ -18,7 +18,7 @@ from collections.abc import (
 )
 from typing import Protocol, cast, overload
 
-from kvstore.client.pool import JSONValue, expect_type
+from kvstore.client.node_connection import JSONValue, expect_type
 from kvstore.errors import BadRequestError
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from kvstore.protocol.json_values import json_or_text, text_or_json_bytes

@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, Self, cast
 
-from kvstore.client.pool import JSONValue, NodeConnection, expect_type, seconds_until
+from kvstore.client.node_connection import JSONValue, NodeConnection, expect_type, seconds_until
 from kvstore.errors import ChangesGoneError, KVError, NoPrimaryError
 from kvstore.protocol.json_values import json_or_text
 from kvstore.protocol.replies import Reply

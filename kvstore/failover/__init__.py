@@ -20,9 +20,9 @@ connections *move* to another node. An earlier and less certain finding is a *su
 moves only the connections that can lose nothing by moving (ADR 53 and 63).
 
 This package makes all these decisions, but does no I/O, and needs only the standard library. It has
-two *drivers*, ``kvstore.redis`` and ``kvstore.proxy``. Code that has to wait is a coroutine that
-calls a few ``_io_`` methods, which the driver supplies. With blocking I/O such a coroutine never
-suspends, so it needs no event loop (ADR 47).
+three *drivers*: ``kvstore.client``, ``kvstore.redis`` and ``kvstore.proxy``. Code that has to wait
+is a coroutine that calls a few ``_io_`` methods, which the driver supplies. With blocking I/O such
+a coroutine never suspends, so it needs no event loop (ADR 47).
 
 **An example.** An application sends INCR, which goes to node A as batch 7 of its session. A commits
 the write, and hangs before it replies. The connection asks the detector, whose probe gets no answer

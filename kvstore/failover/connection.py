@@ -53,6 +53,12 @@ _LEVEL_CHECK: Final = pack(b"ONCE", b"SCRIPTS", b"0" * 40)
 # A connection that waits in the handshake queue checks this often whether to give up.
 _QUEUE_CHECK_S: Final = 1.0
 _ANSWER_POLL_S: Final = 0.005
+# The handshake's timeout is multiplied by this in a failover, when many clients connect at once.
+_BUSY_FACTOR: Final = 4
+# The timeout of the first connection attempt, as a multiple of the node's adaptive timeout. The
+# failure detector waits twice that timeout for a silent node. A connection attempt gets three times
+# that timeout, to leave time for the TLS handshake.
+_HANDSHAKE_FACTOR: Final = 3
 # An ONCE SCRIPTS with this many SHA-1s fits the lowest --max-request-bytes, which is 1 KiB.
 _SHAS_MAX: Final = 20
 
@@ -235,6 +241,25 @@ class FailoverConnection(Link):
             raise failure
         if elapsed_s >= (options.connect_timeout_s or options.failover_s):
             raise ConnectTimeoutError
+
+    def _connect_timeout_s(self, outage: Outage) -> float:
+        """Return the timeout for a library's connect, which the failure detector can't interrupt."""
+        timeout_s = self._step_timeout_s() * (_BUSY_FACTOR if self._may_queue(outage) else 1)
+        # A hung node blocks us for the whole timeout. Use a short one at first, to move on to
+        # another node quickly. Later attempts get the full timeout, in case nodes are just slow.
+        if self._may_fail_over_early and outage.last_failure is None:
+            return min(timeout_s, _HANDSHAKE_FACTOR * self._node.detector.delays.timeout_s)
+        return timeout_s
+
+    def _may_queue(self, outage: Outage) -> bool:
+        """Whether the node may be busy with many handshakes, so that ours needs a longer timeout.
+
+        Many clients connect at once during a failover. The longer timeout is used only if the node
+        is known to be alive, because it has just answered another connection. Otherwise the node
+        may be hung, and only the timeout would end the handshake.
+        """
+        is_heard = now_s() - self._node.detector.heard_s < self._options.silence_s
+        return is_heard and outage.is_move_to(self._node)
 
     # ---- Restoring the connection's state on a new node ----
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from kvstore.client.pool import NodeConnection
+from kvstore.client.node_connection import NodeConnection
 from kvstore.errors import ForbiddenError, KVError
 from kvstore.health.cluster_checks import describe_unsupported
 from kvstore.health.codes import Code

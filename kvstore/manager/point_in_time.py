@@ -17,7 +17,7 @@ from typing import Final
 from kvstore.client import KVStoreClient
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S
 from kvstore.client.login import Login
-from kvstore.client.pool import expect_type
+from kvstore.client.node_connection import expect_type
 from kvstore.client.value_to_commands import Request, requests_to_set
 from kvstore.errors import BadRequestError, KVError, TooLargeError
 from kvstore.manager.backups import check_may_replace

@@ -18,6 +18,8 @@ from kvstore.protocol.replies import Argv
 
 INT64_MAX: Final = 2**63 - 1
 INT64_MIN: Final = -(2**63)
+# How the value begins that ``KVStoreClient.cas`` stores for a moment, in order to set an expiry.
+CAS_MARKER_PREFIX: Final = b"\0cas-marker:"
 
 
 _SMALL: Final = {b"%d" % number: number for number in range(-9, 1000)}

@@ -83,12 +83,6 @@ _CONNECT_POLL_S: Final = 0.01
 # If the application gives up on a reply after waiting at least this long, the client probes the
 # node. A shorter wait is normal for a healthy node.
 _ABANDONED_S_MIN: Final = 0.02
-# The handshake's timeout is multiplied by this in a failover, when many clients connect at once.
-_BUSY_FACTOR: Final = 4
-# The timeout of the first connection attempt, as a multiple of the node's adaptive timeout. The
-# failure detector waits twice that timeout for a silent node. A connection attempt gets three times
-# that timeout, to leave time for the TLS handshake.
-_HANDSHAKE_FACTOR: Final = 3
 _CHECKED: Final = STREAMING | {b"CLIENT"}
 
 
@@ -579,24 +573,9 @@ class RedisPyConnection(FailoverConnection):
             self._begin_wait(math.inf)
             await self._io_connect()
         else:
-            timeout_s = self._step_timeout_s() * (_BUSY_FACTOR if self._may_queue(outage) else 1)
-            # The failure detector can't interrupt redis-py's handshake, so a hung node blocks us
-            # for the whole socket timeout. Use a short timeout at first, to move on to another node
-            # quickly. Later attempts get the full timeout, in case nodes are just slow.
-            if self._may_fail_over_early and outage.last_failure is None:
-                timeout_s = min(timeout_s, _HANDSHAKE_FACTOR * self._node.detector.delays.timeout_s)
+            timeout_s = self._connect_timeout_s(outage)
             await self._connect_within(max(deadline.limit(timeout_s), TIMEOUT_MIN_S))
         self._io_set_timeout(self._first_wait_s)
-
-    def _may_queue(self, outage: Outage) -> bool:
-        """Whether the node may be busy with many handshakes, so that ours needs a longer timeout.
-
-        Many clients connect at once during a failover. The longer timeout is used only if the node
-        is known to be alive, because it has just answered another connection. Otherwise the node
-        may be hung, and only the timeout would end the handshake.
-        """
-        is_heard = now_s() - self._node.detector.heard_s < self._options.silence_s
-        return is_heard and outage.is_move_to(self._node)
 
     async def _connect_within(self, timeout_s: float) -> None:
         self.socket_timeout = timeout_s

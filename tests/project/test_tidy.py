@@ -29,7 +29,7 @@ NODE_PACKAGES: Final = """
 PACKAGES: Final = (
     *("cli", "testing", "manager"),
     *("node", *(f"node.{name}" for name in NODE_PACKAGES.split())),
-    *("django", "redis", "proxy", "failover", "client"),
+    *("django", "redis", "proxy", "client", "failover"),
     *("store", "store.state", "store.commands", "store.data"),
     *("health", "system", "settings", "protocol", "text"),
 )

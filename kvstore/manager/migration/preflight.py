@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple, cast
 
-from kvstore.client.pool import parse_json_reply
+from kvstore.client.node_connection import parse_json_reply
 from kvstore.errors import KVError
 from kvstore.manager.migration.source_cluster import SourceCluster
 from kvstore.manager.migration.target_store import TargetStore

@@ -12,7 +12,7 @@ from hashlib import blake2b
 from typing import Final, NamedTuple, cast
 
 from kvstore.client.login import Login, parse_endpoints
-from kvstore.client.pool import NodeConnection, parse_json_reply
+from kvstore.client.node_connection import NodeConnection, parse_json_reply
 from kvstore.errors import AccessError, BadRequestError, ForbiddenError, KVError
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request

@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Any, Final, cast
 
 from kvstore.client.login import Login
-from kvstore.client.pool import NodeConnection, parse_json_reply
+from kvstore.client.node_connection import NodeConnection, parse_json_reply
 from kvstore.errors import BusyError, KVError, MovedAwayError, NoPrimaryError, NotPrimaryError
 from kvstore.manager.migration.key_value_record import KeyCopy, to_bytes
 from kvstore.protocol.replies import Reply

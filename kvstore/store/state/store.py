@@ -691,7 +691,8 @@ class KeyValueStore:
         previous: Argv = ()
         for envelope, command in commands:
             if has_own_revisions and not (
-                envelope.session_tag and sets_cas_expiry(previous, command)
+                command[0] == b"SET"
+                and sets_cas_expiry(previous, command, is_in_session=bool(envelope.session_tag))
             ):
                 context.next_revision = context.revision + 1
             previous = command

@@ -29,7 +29,7 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from kvstore.errors import BadRequestError, KVError, TooLargeError
-from kvstore.protocol.arguments import parse_database
+from kvstore.protocol.arguments import CAS_MARKER_PREFIX, parse_database
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv, without_traceback
 from kvstore.protocol.resp import error_text
@@ -276,13 +276,16 @@ def decode_exec(argv: Argv) -> LoggedExec:
     return LoggedExec(read_version, watched, commands)
 
 
-def sets_cas_expiry(previous: Argv, command: Argv) -> bool:
+def sets_cas_expiry(previous: Argv, command: Argv, *, is_in_session: bool) -> bool:
     """Return whether ``command`` is the SET with which ``KVStoreClient.cas`` completes a CAS.
 
     CAS can't set an expiry, so the client stores a marker with it, and then replaces the marker
     with ``SET ... IFEQ``. The two share a revision, because the client returns CAS's version.
+    A script must not meet this rule, because it has seen two revisions. So the rule holds only for
+    the client's own markers, and within SESSION DO, which no script can use.
     """
     match previous, command:
         case [b"CAS", key, _, marker], [b"SET", set_key, _, b"IFEQ", expected, *_]:
-            return (set_key, expected) == (key, marker)
+            is_own = is_in_session or marker.startswith(CAS_MARKER_PREFIX)
+            return is_own and (set_key, expected) == (key, marker)
     return False

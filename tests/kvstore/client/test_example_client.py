@@ -9,7 +9,6 @@ import math
 import os
 import re
 import ssl
-import time
 from collections.abc import Callable, Iterator, Sequence
 from hashlib import blake2b
 from pathlib import Path
@@ -27,7 +26,6 @@ from kvstore.cli.subcommands import DATA_DIR_DEFAULT
 from kvstore.client import DEFAULT_NODES, repl
 from kvstore.client.loader import LoadPosition
 from kvstore.client.loader import load as load_file
-from kvstore.client.pool import NodeConnection
 from kvstore.client.prompt_help import completions, help_text
 from kvstore.client.repl import (
     format_reply,
@@ -928,15 +926,16 @@ def test_file_import_falls_back_to_text_for_json_that_contains_nan(cluster, load
 def test_file_import_uses_a_longer_timeout_for_a_large_value(load, monkeypatch) -> None:
     """A value of tens of MB takes minutes on a slow link."""
     timeouts_s: dict[str, float] = {}
-    send = NodeConnection.send
+    execute_many = KVStoreClient.execute_many
 
-    def sending(connection: NodeConnection, data: bytes, deadline: float) -> None:
+    def recording(client: KVStoreClient, requests):
+        requests = [*requests]
         for key in ("short", "long"):
-            if f"\r\n{key}\r\n".encode() in data:
-                timeouts_s[key] = deadline - time.monotonic()
-        send(connection, data, deadline)
+            if any(argv[0] == "SET" and argv[1] in (key, key.encode()) for argv in requests):
+                timeouts_s[key] = client._timeout_s
+        return execute_many(client, requests)
 
-    monkeypatch.setattr(NodeConnection, "send", sending)
+    monkeypatch.setattr(KVStoreClient, "execute_many", recording)
     load({"key": "short", "value": "x"}, {"key": "long", "value": "x" * 2_000_000})
 
     assert timeouts_s["short"] <= 30 < 500 < timeouts_s["long"]

@@ -179,10 +179,9 @@ def test_lock_is_lost_permanently_once_its_ttl_passes_without_renewal(
     assert not client.exists("report")
 
 
-@pytest.mark.usefixtures("pauses")
 def test_lock_release_does_not_raise_if_there_is_no_primary(cluster: FakeCluster) -> None:
     """The work was done under the lock, so a failed release is harmless: the key expires later."""
-    with KVStoreClient(cluster.addresses) as client, client.lock("report"):
+    with KVStoreClient(cluster.addresses, timeout_s=1) as client, client.lock("report"):
         cluster.primary = None
 
     assert not renewing()

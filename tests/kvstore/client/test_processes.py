@@ -19,7 +19,6 @@ import pytest
 
 from kvstore import errors
 from kvstore.client import KVStoreClient
-from kvstore.client.call_retries import SessionHandle
 from kvstore.errors import KVError, MismatchError, MovedAwayError, NotPrimaryError
 from tests.support.in_process.fake_cluster import FakeCluster
 from tests.support.program import ROOT
@@ -53,13 +52,13 @@ def test_closing_a_client_in_a_forked_child_leaves_the_parent_connected(
 ) -> None:
     """The child must close only its own descriptors, without sending anything or a shutdown()."""
     assert client.incr("n") == 1
-    sessions = list(cluster.store.sessions)
+    (connection,) = client._pool._idle
+    stream = connection._stream
 
     forked(client.close)()
 
     assert client.incr("n") == 2
-    assert cluster.nodes[0].accepted == 1
-    assert list(cluster.store.sessions) == sessions
+    assert connection._stream is stream
 
 
 @pytest.mark.slow
@@ -150,8 +149,10 @@ def interrupt_at(step: int, work: Callable[[], object], handler: Callable[[], ob
     return left <= 0
 
 
-# An interrupt just after a socket is created leaves it to be closed by its finalizer.
-may_forget_a_socket = pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
+# An interrupt just after a socket or a coroutine is created leaves it to its finalizer.
+may_forget_a_socket = pytest.mark.filterwarnings(
+    "ignore:unclosed:ResourceWarning", "ignore:coroutine .* was never awaited:RuntimeWarning"
+)
 # Interrupt at every nth bytecode. A stride of 5 hits nearly every statement.
 strides = pytest.mark.parametrize(
     "stride", [pytest.param(97, marks=pytest.mark.slow), pytest.param(5, marks=pytest.mark.proof)]
@@ -164,7 +165,7 @@ strides = pytest.mark.parametrize(
 def test_interrupt_at_any_point_of_a_client_write_leaks_nothing(
     cluster: FakeCluster, stride: int, is_new: bool
 ) -> None:
-    """No serial number or connection may leak, and the next request must get the right reply."""
+    """No connection may leak, and the next request must get the right reply."""
     client = KVStoreClient(cluster.addresses, timeout_s=TIMEOUT_S)
     total = client.incr("n")
     for step in count(1, stride):
@@ -177,11 +178,7 @@ def test_interrupt_at_any_point_of_a_client_write_leaks_nothing(
         assert client.set("other", step)
         assert client.get("n") in (total, total + 1)
         total = client.incr("n")
-        pool = client._pool
-        assert pool.session is not None
-        assert not pool.session._lowest
-        assert not pool._in_use
-        assert sum(map(len, pool._idle.values())) == 1
+        assert len(client._pool._idle) == 1
         if not was_interrupted:
             break
     client.close()
@@ -199,9 +196,7 @@ def test_client_can_be_closed_again_if_closing_was_interrupted(
         was_interrupted = interrupt_at(step, client.close, interrupt)
 
         client.close()
-        pool = client._pool
-        assert not pool._in_use
-        assert not any(pool._idle.values())
+        assert not client._pool._idle
         if not was_interrupted:
             break
 
@@ -228,30 +223,6 @@ def test_signal_handler_can_use_the_client_whose_call_it_interrupted(
         b"%d" % calls,
         b"%d" % (calls - 1),
     ]
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("restless_threads")
-def test_client_never_marks_another_threads_pending_write_as_finished() -> None:
-    """The cluster would refuse a write whose serial number was already marked as finished."""
-    session = SessionHandle(1)
-    reported: list[int] = []
-
-    def write(_: int) -> int:
-        caller = object()
-        reported.append(session.begin(caller, 0))
-        serial = session.next_serial()
-        assert max(reported[-50:]) <= serial
-        session.end(caller)
-        return serial
-
-    with ThreadPoolExecutor(8) as pool:
-        serials = list(pool.map(write, range(3000)))
-
-    assert sorted(serials) == list(range(1, 3001))
-    # A thread may record its serial late, after higher ones. The next write corrects that.
-    assert session.next_serial() == 3001
-    assert session.begin(object(), 0) == 3002
 
 
 # ---- Errors between processes --------------------------------------------------------------------

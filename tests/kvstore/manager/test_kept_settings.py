@@ -235,7 +235,7 @@ def test_cluster_below_level_11_is_upgraded_by_stop_and_start_only(tmp_path: Pat
     try:
         subprocess.run([*old, f"--base-port={port}", f"--data-dir={tmp_path}"], check=True)
         with KVStoreClient([f"127.0.0.1:{port}"]) as client:
-            client.execute("SET", "k", "v")
+            assert client.ask(f"127.0.0.1:{port}", "SET", "k", "v") == "OK"
         pids = [node.pid for node in manager.status().nodes]
         for act in (manager.restart, lambda: manager.restart_one("node2")):
             with pytest.raises(ManagerError, match=r"before 0\.10\.0.*Stop all nodes.* stop "):

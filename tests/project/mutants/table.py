@@ -241,6 +241,22 @@ MUTANTS: Final = (
         "tests/kvstore/client/test_command_line.py::test_piped_lines_exit_with_1_if_one_has_failed",
     ),
     Mutant(
+        "own-client-keeps-an-interrupted-pop",
+        "Ctrl-C in a blocking pop of KVStoreClient loses the element",
+        "kvstore/client/pool.py",
+        "self._requeue(connection.close())",
+        "connection.close()",
+        "tests/kvstore/client/test_failover.py::test_element_of_a_pop_that_ctrl_c_interrupts_is_put_back",
+    ),
+    Mutant(
+        "own-client-resends-to-a-new-cluster",
+        "KVStoreClient repeats a write in the cluster that has replaced its own",
+        "kvstore/client/cluster_connection.py",
+        "if session.needs_resume and cluster_id_of(session.writer_token) != view.cluster_id:",
+        "if False:",
+        "tests/kvstore/client/test_addresses.py::test_write_outcome_is_unknown_if_the_cluster_is_replaced_before_the_reply",
+    ),
+    Mutant(
         "killers-wait-for-each-other",
         "two clients that kill each other wait for each other",
         "kvstore/node/client_state/client.py",

@@ -145,7 +145,9 @@ def test_each_limitation_that_the_simulator_tolerates_is_documented() -> None:
 def test_forty_simulator_runs_cover_three_quarters_of_the_request_handling_functions() -> None:
     done = run_simulator("--seed 1 --count 40 --reach --no-shrink")
 
-    counts = re.findall(r"^kvstore/(?:node/)?(\w+) +(\d+) of +(\d+) functions", done.stdout, re.MULTILINE)
+    counts = re.findall(
+        r"^kvstore/(?:node/)?(\w+) +(\d+) of +(\d+) functions", done.stdout, re.MULTILINE
+    )
     assert len(traces_in(done.stdout)) == 40, done.stdout
     assert done.returncode == 0, done.stdout
     assert [name for name, *_ in counts] == [

@@ -3,12 +3,14 @@
 Rule: the test decides what goes wrong, and when. Each request uses up one of
 ``FakeCluster.faults``, and the test sets ``primary``. Each node and each connection has a daemon
 thread.
+
+The nodes know just enough of ``ONCE`` to recognize a write that is sent again. Only the primary
+serves, as with ``--secondaries refuse``.
 """
 
 from __future__ import annotations
 
 import json
-import math
 import socket
 import threading
 import time
@@ -16,11 +18,9 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from enum import Enum, auto
-from itertools import count as counted
 from types import TracebackType
 from typing import Self
 
-from kvstore.client.call_retries import OPEN_SESSION
 from kvstore.errors import (
     AccessError,
     KVError,
@@ -28,10 +28,10 @@ from kvstore.errors import (
     NotPrimaryError,
     WrongPasswordError,
 )
-from kvstore.protocol.replies import OK, DeduplicatedReply, Reply, SimpleString
+from kvstore.node.execution.reply_encoding import is_resumable
+from kvstore.protocol.replies import OK, Reply, SimpleString
 from kvstore.protocol.resp import encode_reply
 from kvstore.store.commands.dispatch import validate
-from kvstore.store.commands.registry import unwrap_session
 from kvstore.store.commands.request_parser import RequestParser
 from kvstore.store.data.engine.execution_context import ExpiredKeysError
 from kvstore.store.state.entry_payload import encode_payload, split_envelope
@@ -42,6 +42,8 @@ from kvstore.version import PROGRAM
 from raft.util.libc import IS_LINUX
 from tests.support.in_process.prompt_node import agree_on
 from tests.support.states import apply_one, read_one
+
+Place = tuple[int, int, int]  # a request's session, batch, and position in the batch
 
 
 class Fault(Enum):
@@ -114,12 +116,22 @@ class FakeNode:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         parser = RequestParser(64 * 1024 * 1024)
         queue: list[list[bytes]] | None = None  # the commands queued since MULTI
+        places = deque[Place]()  # those of the batch's requests that are still to come
+        has_session = False
         is_known = not self._cluster.password
         with connection, suppress(OSError):
             while data := connection.recv(65536):
                 parser.feed(data)
                 for argv in parser.take():
                     assert not isinstance(argv, KVError), argv
+                    if argv[:2] in ([b"ONCE", b"BATCH"], [b"ONCE", b"RESUME"]):
+                        session, batch, *_, count = numbers = [*map(int, argv[2:])]
+                        first = numbers[3] if argv[1] == b"RESUME" else 0
+                        places = deque((session, batch, first + at) for at in range(count))
+                        connection.sendall(encode_reply(OK) if argv[1] == b"RESUME" else b"")
+                        continue
+                    has_session |= argv == [b"ONCE", b"HELLO"]
+                    place = places.popleft() if places else None
                     if argv[0] == b"AUTH":
                         is_known = argv[-1].decode() == self._cluster.password
                         reply: Reply | Fault = OK if is_known else WrongPasswordError()
@@ -128,18 +140,22 @@ class FakeNode:
                     elif queue is not None and argv != [b"EXEC"]:
                         queue.append(argv)
                         reply = SimpleString("QUEUED")
-                    elif is_known:
+                    elif is_known or argv[:2] == [b"ONCE", b"PROBE"]:
                         argv, queue = (
                             argv if queue is None else encode_exec(map(split_envelope, queue)),
                             None,
                         )
-                        reply = self._cluster.answer(self, argv)
+                        reply = self._cluster.answer_once(self, argv, place)
                     else:
                         reply = AccessError("Authentication required.")
                     if reply is Fault.DONE_AND_SILENT:
                         connection.recv(1)
                         return
                     if isinstance(reply, Fault):
+                        return
+                    if is_resumable(reply) and has_session:
+                        line = f"-RESUME {reply} (continue with ONCE RESUME)\r\n"
+                        connection.sendall(line.encode())
                         return
                     connection.sendall(encode_reply(reply))
 
@@ -157,8 +173,9 @@ class FakeCluster:
         self._lock = threading.Lock()
         self.store = KeyValueStore()
         agree_on(self.store, PROGRAM.level)
-        self._session_ids = counted(1)
-        # Each data request to the primary, except SESSION OPEN and CLOSE, consumes one item.
+        self._kept: dict[Place, Reply] = {}  # the replies to writes, for their retries
+        self._current = threading.local()  # ``place`` is that of the request being answered
+        # Each data request to the primary consumes one item.
         self.faults: deque[Fault | KVError | None] = deque()
         # Called after a request is executed and before DONE_AND_DROPPED loses its reply.
         self.before_loss: Callable[[], object] = lambda: None
@@ -188,6 +205,28 @@ class FakeCluster:
     def addresses(self) -> list[str]:
         return [node.address for node in self.nodes]
 
+    def answer_once(self, node: FakeNode, argv: list[bytes], place: Place | None) -> Reply | Fault:
+        """Answer a subcommand of ONCE, or else a request that may be in a batch."""
+        match argv:
+            case [b"ONCE", b"HELLO"]:
+                return self._refusal(node) or time.time_ns()
+            case [b"ONCE", b"ID"]:
+                return f"{self.cluster_id}:{node.node_id}:1:0".encode()
+            case [b"ONCE", b"PROBE", _, *tokens]:
+                state = "UNAVAILABLE" if self.primary not in (None, node) else "SERVING"
+                return [*([1, 0, 0, -1] for _ in tokens), SimpleString(state)]
+            case [b"ONCE", b"SCRIPTS", *shas]:
+                return [1] * len(shas)
+            case [b"ONCE", *_]:
+                return OK
+        self._current.place = place
+        return self.answer(node, argv)
+
+    def _refusal(self, node: FakeNode) -> KVError | None:
+        if (primary := self.primary) is None:
+            return NoPrimaryError()
+        return None if node is primary else NotPrimaryError(primary.node_id, *primary.advertised)
+
     def answer(self, node: FakeNode, argv: list[bytes]) -> Reply | Fault:
         """Return the reply of ``node``, or the fault that happens instead."""
         match argv:
@@ -197,13 +236,9 @@ class FakeCluster:
                 return SimpleString("PONG")
         with self._lock:
             self.received[node.node_id] += 1
-            primary = self.primary
-            if primary is None:
-                return NoPrimaryError()
-            if node is not primary:
-                return NotPrimaryError(primary.node_id, *primary.advertised)
-            is_write_or_read = unwrap_session(argv)[0] != b"SESSION"
-            fault = self.faults.popleft() if self.faults and is_write_or_read else None
+            if refusal := self._refusal(node):
+                return refusal
+            fault = self.faults.popleft() if self.faults else None
             if fault is Fault.DROPPED or isinstance(fault, KVError):
                 return fault
             reply = self._execute(argv)
@@ -212,25 +247,19 @@ class FakeCluster:
             return reply if fault is None else fault
 
     def _execute(self, argv: list[bytes]) -> Reply:
-        if argv[0] == b"EXEC":
-            replies = self._apply(argv)
-            assert isinstance(replies, list)
-            self.done["EXEC"] += not any(isinstance(reply, DeduplicatedReply) for reply in replies)
-            return replies
         try:
-            flags = validate(argv).flags
+            flags = {"write"} if argv[0] == b"EXEC" else validate(argv).flags
         except KVError as error:
             return error
-        command = unwrap_session(argv)[0].decode().upper()
+        if (place := self._current.place) in self._kept:
+            return self._kept[place]
+        self.done[argv[0].decode().upper()] += 1
         if "write" in flags:
-            if argv == OPEN_SESSION:
-                argv = [*argv, b"%d" % next(self._session_ids)]
             reply = self._apply(argv)
-            if command != "SESSION" and not isinstance(reply, DeduplicatedReply):
-                self.done[command] += 1
+            if place is not None:
+                self._kept[place] = reply
             return reply
-        self.done[command] += 1
-        if "read" not in flags:  # EVAL is only counted
+        if "read" not in flags:  # a script or an administrative command is only counted
             return 0
         try:
             return read_one(self.store, argv, _now_ms())
@@ -247,6 +276,7 @@ class FakeCluster:
             "node_id": node.node_id,
             "cluster_id": self.cluster_id,
             "databases": 16,
+            "level": PROGRAM.level,
             "role": "PRIMARY" if node is self.primary else "SECONDARY",
             "term": 1,
             "applied_index": self.store.applied_index,
@@ -254,21 +284,6 @@ class FakeCluster:
             "primary": self.primary and _place(self.primary),
             "members": [_place(member) | {"voter": True} for member in self.nodes],
         }
-
-
-class Pauses:
-    """A fake clock for clients that advances only when they sleep."""
-
-    def __init__(self) -> None:
-        self.now_s = 0.0
-
-    def monotonic(self) -> float:
-        return self.now_s
-
-    def sleep(self, seconds: float) -> None:
-        # What is left of a deadline becomes the timeout of a real socket. Keep to half seconds, so
-        # that a last attempt never gets a few milliseconds, which a busy machine would exceed.
-        self.now_s = math.ceil(2 * (self.now_s + seconds)) / 2
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.client.login import Login
-from kvstore.client.pool import NodeConnection
+from kvstore.client.node_connection import NodeConnection
 from kvstore.client.watch import Changes
 from kvstore.errors import BadRequestError, ChangesGoneError
 from kvstore.node.connections.listener import TCPServer

@@ -88,7 +88,7 @@ def test_each_write_of_a_transaction_gets_its_own_revision(store: KeyValueStore)
 
 
 def test_cas_of_a_session_and_the_set_of_its_expiry_share_a_revision(store: KeyValueStore) -> None:
-    """``KVStoreClient.cas`` sends this pair, and returns the reply to CAS as the key's version."""
+    """The ``KVStoreClient.cas`` of level 11 sends this pair, and returns the reply to CAS as the key's version."""
     write(store, b"SESSION", b"OPEN", b"7")
     pair = "SESSION DO 7 1 1 CAS k 0 mark", "SESSION DO 7 2 1 SET k v IFEQ mark PX 99"
 
