@@ -28,9 +28,9 @@ def test_partitioned_node_disconnects_waiting_clients_within_a_few_election_time
     with node.cut_off():
         began_s = time.monotonic()
         assert cache.read() == [b"invalidate", None]
+        told_s = time.monotonic()
         with pytest.raises(ConnectionError):
             subscriber.read()
-        told_s = time.monotonic()
         with pytest.raises(ConnectionError):
             worker.read()
 

@@ -154,6 +154,11 @@ class Subscribers(ApplyObserver):
     def has_table(self) -> bool:
         return self._machine.level >= LOGGED_MESSAGES_LEVEL
 
+    @property
+    def waits_for_entries(self) -> bool:
+        """Whether any client subscribes to more than the channels that this node feeds itself."""
+        return bool(self._by_client or self._unlogged)
+
     def is_registered(self, client: Subscriber) -> bool:
         """Whether the client gets its messages from the log, so that an outage only delays them."""
         return client in self._by_client

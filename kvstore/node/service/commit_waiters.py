@@ -45,7 +45,7 @@ class CommitWaiters:
         feeds = self._feeds
         if (
             self._blocked
-            or feeds.pubsub.has_subscribers
+            or feeds.subscribers.waits_for_entries
             or feeds.tracking
             or feeds.changes.has_watchers
             or self._replicas.attached

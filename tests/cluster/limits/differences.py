@@ -124,6 +124,7 @@ DIFFERENCES: Final = (
             "CLIENT PAUSE .*",
             "HANDOVER STOP 1",
             "ONCE FENCE .*",
+            "[PS]?SUBSCRIBE .*",
         ),
         REFUSED,
         "it holds for the whole cluster, so it needs an entry in the log",

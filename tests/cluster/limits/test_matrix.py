@@ -40,7 +40,9 @@ WITHOUT_ROW = {"BACKUP", "PSYNC", "SYNC"}
 # Write commands whose rows change no key: session commands, messages, and forms without the writing option.
 CHANGES_NO_KEY = re.compile(r"(SESSION|ONCE|S?PUBLISH) .*|.* (HELP|GET u8 0|ALPHA|KM)")
 # Reads and writes whose rows end in an error even without a limit.
-FAILS_ANYWAY = re.compile(r"OBJECT FREQ .*|SESSION DO .*|ONCE (FROM|BATCH|RESUME) .*")
+FAILS_ANYWAY = re.compile(
+    r"OBJECT FREQ .*|SESSION DO .*|ONCE (FROM|BATCH|RESUME|POSITIONS|RESUBSCRIBE).*"
+)
 PARTS = 4  # Each column's rows are split into this many parts, of which CI runs one.
 # CI sends only these rows over the other paths. `make exhaustive` adds all but ``COMMAND_ROWS``.
 SAMPLE = re.compile(

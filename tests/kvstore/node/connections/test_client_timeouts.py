@@ -232,6 +232,10 @@ def test_node_without_a_primary_disconnects_idle_subscribers(
     crowd.rest()
 
     server.service.disconnect_waiting_clients(is_sure=False)
+    sock.sendall(b"PING\r\n")
+    assert b"pong" in sock.recv(100), "a short outage only delays its messages"
+    crowd.rest()
+    server.service.disconnect_waiting_clients(is_sure=True)
 
     assert sock.recv(1) == b""
 

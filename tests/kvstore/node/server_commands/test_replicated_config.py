@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from unittest.mock import patch
 
@@ -405,38 +404,13 @@ def test_cluster_settings_can_be_read_but_not_changed_without_a_leader(
         assert client.ask("CONFIG", "SET", "maxclients", "5000") == OK
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("before", "after", "pattern", "stays"),
-    [
-        *((off, off, "*", True) for off in ("", "KE", "A")),
-        ("KA", "KA", "__keyevent@*", True),
-        ("KA", "KA", "*", False),
-        ("Ex", "", "*", False),
-        ("", "Ex", "*", False),
-    ],
-)
-def test_installing_a_snapshot_disconnects_subscribers_of_keyspace_events(
-    client: redis.Redis,
-    server: TCPServer,
-    node: PromptNode,
-    before: str,
-    after: str,
-    pattern: str,
-    stays: bool,
-) -> None:
-    client.config_set("notify-keyspace-events", after)
+def test_installing_a_snapshot_disconnects_subscribers(server: TCPServer, node: PromptNode) -> None:
     node.save_state()
     _, snapshot = node.machine._file.load()
-    client.config_set("notify-keyspace-events", before)
     subscriber = RawClient(server)
-    subscriber.send_lines(f"PSUBSCRIBE {pattern}")
-    subscriber.expect(f"*3 $10 psubscribe ${len(pattern)} {pattern} :1")
+    subscriber.send_lines("PSUBSCRIBE *")
+    subscriber.expect("*3 $10 psubscribe $1 * :1")
 
     node.machine.replace_store(lambda: snapshot)
 
-    reply = b""
-    with suppress(ConnectionError):
-        subscriber.send_lines("PING")
-        reply = subscriber.file.readline()
-    assert bool(reply) == stays
+    assert subscriber.file.read() == b""

@@ -14,7 +14,6 @@ from tests.support.processes.cluster import eventually
 
 @pytest.fixture
 def expect_commits(server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch) -> Mock:
-    server.service.feeds.set_keyspace_events("KA")
     monkeypatch.setattr(node.peers, "expect_commits", mock := Mock())
     return mock
 
@@ -25,7 +24,7 @@ def expect_commits(server: TCPServer, node: PromptNode, monkeypatch: pytest.Monk
     [
         "BLPOP q 0",
         "XREAD BLOCK 0 STREAMS s $",
-        "SUBSCRIBE __keyspace@0__:k",
+        "SUBSCRIBE news",
         "PSUBSCRIBE *",
         "CLIENT TRACKING ON",
         "FOLLOW k",
@@ -50,20 +49,10 @@ def test_node_asks_to_hear_of_commits_immediately_while_a_client_waits_for_chang
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("events", "request_line"),
-    [
-        ("KA", "SUBSCRIBE news"),
-        ("KA", "PSUBSCRIBE news:*"),
-        ("KA", "SSUBSCRIBE __keyspace@0__:k"),
-        ("KA", "MONITOR"),
-        ("", "PSUBSCRIBE *"),
-    ],
-)
-def test_plain_subscribers_do_not_make_a_node_ask_for_immediate_news_of_commits(
-    server: TCPServer, clock: SteppedClock, expect_commits: Mock, events: str, request_line: str
+@pytest.mark.parametrize("request_line", ["SUBSCRIBE +switch-master", "MONITOR"])
+def test_other_listeners_do_not_make_a_node_ask_for_immediate_news_of_commits(
+    server: TCPServer, clock: SteppedClock, expect_commits: Mock, request_line: str
 ) -> None:
-    server.service.feeds.set_keyspace_events(events)
     client = RawClient(server)
 
     client.send_lines(request_line)

@@ -257,9 +257,6 @@ def test_server_listens_for_key_changes_only_while_a_feature_needs_them(server, 
     client, local = client_of(server), node.machine.local
     assert not local.subscribers
 
-    client.config_set("notify-keyspace-events", "KEA")
-    assert local.subscribers == [server.service.feeds]
-    client.config_set("notify-keyspace-events", "")
     client.rpush("jobs", "job")
     client.blpop("jobs")
 
