@@ -33,12 +33,13 @@ class Harm(Flag):
     # The connection of a watcher, a cache or a Redis replica is closed.
     CLOSED_FEED = auto()
     CLOSED_SUBSCRIPTION = auto()
-    MISSED_MESSAGE = auto()
+    MISSED_MESSAGE = auto()  # A subscriber misses a message, or gets it twice or out of order.
+    LOST_INVALIDATION = auto()  # A notice between two nodes about a client-side cache is lost.
     STALE_CACHE = auto()  # A client-side cache stays stale until the fault is over.
     LOST_RESET = auto()  # A connection ends, and no packet tells the other side.
 
     CLOSE = CLOSED_FEED | CLOSED_SUBSCRIPTION
-    DISCONNECT = ERROR | HOLD | CLOSE | MISSED_MESSAGE
+    DISCONNECT = ERROR | HOLD | CLOSE | LOST_INVALIDATION
     ANY = DISCONNECT | STALE_CACHE | LOST_RESET
 
 
@@ -65,9 +66,11 @@ class Limit(Enum):
         "docs/CLUSTERING.md#high-availability-how-does-failover-work")
     REDIRECT = ("with --secondaries refuse, only the primary serves plain clients",
         "docs/CLUSTERING.md#how-does-replication-work-and-are-reads-consistent")
-    MISSED_MESSAGES = ("subscribers can miss messages while a node or a link fails",
+    INVALIDATIONS = ("a client-side cache can be stale or closed while a node or a link fails",
+        "docs/COMMANDS.md#client-side-caching")
+    OLD_LEVEL = ("until the level has risen, messages are only broadcast",
         "docs/COMMANDS.md#pubsub-and-keyspace-notifications")
-    MOVE = ("a move to another node can end a subscription, a feed or a cache",
+    MOVE = ("a move to another node can end a feed or a cache",
         "docs/PROXY.md#what-the-proxy-cant-hide")
     BACKLOG = ("a moving subscriber can't catch up with more messages than the nodes keep",
         "docs/PROXY.md#what-a-failover-does")

@@ -99,15 +99,15 @@ class Strike:
         self.excuse(Limit.OWN_NODE, lambda c: c.is_at(node), Harm.DISCONNECT | harms, backoff_s)
 
     def excuse_transfer(self) -> None:
-        """Allow the delays and the missed messages that a leadership transfer causes."""
+        """Allow the delays and the lost invalidations that a leadership transfer causes."""
         self._excuse_failover(is_any_client, EXIT_FAILOVER_S)
-        self.excuse(Limit.MISSED_MESSAGES, is_plain, Harm.MISSED_MESSAGE)
+        self.excuse(Limit.INVALIDATIONS, is_plain, Harm.LOST_INVALIDATION)
 
     def excuse_stop(self, node: Node) -> None:
-        """Allow the effects of a planned stop. Only direct subscribers may miss messages."""
+        """Allow the effects of a planned stop."""
         self.excuse_own_clients(node)
         self._excuse_failover(self.reach_users_of(node), EXIT_FAILOVER_S)
-        self.excuse(Limit.MISSED_MESSAGES, is_plain, Harm.MISSED_MESSAGE)
+        self.excuse(Limit.INVALIDATIONS, is_plain, Harm.LOST_INVALIDATION)
         self.excuse(Limit.MOVE, can_move, Harm.CLOSED_FEED)
         self._count_failure(node)
 
@@ -155,7 +155,7 @@ class Strike:
 
     def excuse_slow_nodes(self) -> Excuse:
         self.excuse_transfer()
-        return self.excuse(Limit.SICK_NODE, harms=Harm.HOLD | Harm.MISSED_MESSAGE)
+        return self.excuse(Limit.SICK_NODE, harms=Harm.HOLD | Harm.LOST_INVALIDATION)
 
     def excuse_refused_crowd(self) -> None:
         """Allow overload at the node of the workload ``Crowd``, which retries each error."""
@@ -164,7 +164,7 @@ class Strike:
             self.excuse(Limit.SATURATED, reach, harms, errors="Timeout connecting")
 
     def excuse_cut_link(self, *ends: Node) -> None:
-        """Allow the effects of a cut link: only missed messages, unless one end is the primary."""
+        """Allow the effects of a cut link: only lost invalidations, unless one end is the primary."""
 
         def cuts_primary(client: Client) -> bool:
             return any(map(self._has_led, ends))
@@ -172,19 +172,19 @@ class Strike:
         def is_at_an_end(client: Client) -> bool:
             return cuts_primary(client) and any(map(client.is_at, ends))
 
-        self.excuse(Limit.MISSED_MESSAGES, harms=Harm.MISSED_MESSAGE)
+        self.excuse(Limit.INVALIDATIONS, harms=Harm.LOST_INVALIDATION)
         # The cut-off secondary has no primary for as long as no third node can take over.
         self.excuse(Limit.SICK_NODE, is_at_an_end, Harm.HOLD)
         without_primary = self.excuse(Limit.OWN_NODE, is_at_an_end, Harm.ERROR | Harm.CLOSE)
         without_primary.began_s += self.site.setup.election_timeouts_s[0]
-        self.excuse(Limit.MOVE, lambda c: can_move(c) and cuts_primary(c), Harm.CLOSE)
+        self.excuse(Limit.MOVE, lambda c: can_move(c) and cuts_primary(c), Harm.CLOSED_FEED)
         self._excuse_failover(cuts_primary, SILENT_FAILOVER_S)
         self._excuse_sickness(lambda c: can_move(c) and cuts_primary(c), CUT_LINK_FOUND_S)
         self._count_failure(*ends)
 
     def excuse_lost_majority(self) -> None:
         """Allow the effects of a lost majority, in which no node serves."""
-        harms = Harm.HOLD | Harm.CLOSE | Harm.MISSED_MESSAGE | Harm.STALE_CACHE
+        harms = Harm.HOLD | Harm.CLOSE | Harm.LOST_INVALIDATION | Harm.STALE_CACHE
         self.excuse(Limit.NO_MAJORITY, harms=harms, wait_s=SILENT_FAILOVER_S)
         self.excuse(Limit.NO_MAJORITY, is_plain, Harm.ERROR)
         # The failover timeout of a request may have started during an earlier fault.
@@ -204,8 +204,8 @@ class Strike:
     def _excuse_failure(self, node: Node, harms: Harm = Harm.NONE) -> None:
         self.excuse_own_clients(node, harms)
         if not node.is_witness:
-            self.excuse(Limit.MISSED_MESSAGES, harms=Harm.MISSED_MESSAGE)
-            self.excuse(Limit.MOVE, can_move, Harm.CLOSE)
+            self.excuse(Limit.INVALIDATIONS, harms=Harm.LOST_INVALIDATION)
+            self.excuse(Limit.MOVE, can_move, Harm.CLOSED_FEED)
         self._count_failure(node)
 
     def _excuse_failover(self, reaches: Reach, wait_s: float) -> list[Excuse]:

@@ -262,5 +262,5 @@ class Caches(Mirrors):
         """Return how long a cached value may be stale, given the faults since ``since_s``."""
         if client.may_suffer(Harm.STALE_CACHE, since_s):
             return math.inf
-        is_failure = client.may_suffer(Harm.MISSED_MESSAGE | Harm.HOLD, since_s)
+        is_failure = client.may_suffer(Harm.LOST_INVALIDATION | Harm.HOLD, since_s)
         return STALE_IN_A_FAILURE_S_MAX if is_failure else STALE_S_MAX
