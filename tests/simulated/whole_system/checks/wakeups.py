@@ -92,8 +92,6 @@ def _deadlines(service) -> Iterator[tuple]:
     for lane in service.request_budget._lanes:
         if lane.holders:
             yield lane, min(each.expires_s for each in lane.holders.values()), lane._expiry
-    if (barrier := service.forwarded_scripts._published)._held:
-        yield barrier, min(each.until_s for each in barrier._held), barrier._expiry
     activity = service.statistics.recent
     yield activity, activity.current.began_s + recent.INTERVAL_S, activity._interval_end
 
