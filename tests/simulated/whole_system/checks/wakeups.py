@@ -57,7 +57,6 @@ def _observers(service) -> Iterator[tuple]:
     scripts = service.forwarded_scripts
     yield scripts, scripts._sent or scripts._answered or scripts._held
     yield service.blocked_clients, service.blocked_clients.count
-    yield service.feeds, service.machine.local.event_classes
 
 
 def _needs(reader, now_s: float) -> Iterator[tuple]:

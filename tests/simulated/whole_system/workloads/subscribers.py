@@ -148,7 +148,7 @@ class Subscribers(Workload):
             return Limit.MOVE in limits and other is not client and can_move(other)
 
         is_too_much = 0 < BACKLOG_SHARE * setup.memory_bytes_max < size_bytes
-        harms = Harm.MISSED_MESSAGE | Harm.CLOSED_SUBSCRIPTION if is_too_much else Harm.NONE
+        harms = Harm.CLOSED_SUBSCRIPTION if is_too_much else Harm.NONE
         with trouble.add(Excuse(Limit.BACKLOG, may_outrun_backlog, harms)) as burst:
             for _ in range(size_bytes // LARGE_BYTES // 25):
                 self._send(client, 25, LARGE_BYTES)
