@@ -1,6 +1,6 @@
 """A load of SETs in client sessions, which redis-benchmark cannot send: each has a serial of its own.
 
-There is a session for each connection, as each ``KVStoreClient`` has one, with one request in flight.
+There is a session for each connection, with one request in flight.
 """
 
 from __future__ import annotations

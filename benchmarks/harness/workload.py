@@ -61,7 +61,7 @@ RECONNECTING = tuple(
     Workload(op, connections, reconnects=True) for op in ("SET", "GET") for connections in (1, 50)
 )
 
-# As KVStoreClient writes. Only KV Store has sessions.
+# Only KV Store has sessions.
 IN_SESSION = Workload("SET in session", 50)
 
 # The case that growth.py changes in one field at a time.

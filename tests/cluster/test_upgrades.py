@@ -320,8 +320,8 @@ def test_wiped_node_becomes_a_voter_again_under_a_primary_of_an_older_version(
 
 def fill(cluster: Cluster) -> str:
     """Write data that the oldest release knows, part of it only to the log. Return the primary."""
-    with cluster.client() as client:
-        client.set("long", LONG)
+    with cluster.resp(cluster.primary()) as client:
+        assert client.ask("SET", "long", LONG) == OK
     cluster.await_in_sync()
     cluster.manager.stop(report=lambda line: None)  # A node that stops saves its state.
     cluster.heal()

@@ -46,8 +46,7 @@ def test_monitor_shows_a_write_exactly_once(nodes: Nodes, request_path: BasicPat
         nodes.ask("EXISTS", mark, at=request_path.node_id)
         lines = monitor.until(mark)
 
-    # MONITOR shows the writes of KVStoreClient wrapped in SESSION DO.
-    is_own = re.compile(rf'(\]|"DO" .*) "{request_path.writes}" "{key}\b')
+    is_own = re.compile(rf'\] "{request_path.writes}" "{key}\b')
     assert len([line for line in lines if is_own.search(line)]) == 1
 
 

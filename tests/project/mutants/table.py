@@ -2464,7 +2464,7 @@ MUTANTS: Final = (
         "cas-with-expiry-returns-an-old-version",
         "KVStoreClient.cas with a time to live returns a version that the key no longer has",
         "kvstore/store/state/transactions.py",
-        "return (set_key, expected) == (key, marker)",
+        "return is_own and (set_key, expected) == (key, marker)",
         "return False",
         "tests/kvstore/store/state/test_transactions.py::test_cas_of_a_session_and_the_set_of_its_expiry_share_a_revision",
     ),
