@@ -20,14 +20,14 @@ from itertools import islice
 from typing import Final
 
 from kvstore.node.persistence.state_machine import StoreMachine
+from kvstore.protocol.subscriber_command import Action, SubscriberCommand
 from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
 from kvstore.store.state.entry_payload import NO_ENVELOPE, Write
-from kvstore.store.state.subscriptions import Action, SubscriberCommand
 from raft.core.errors import AskAgainError, NoSpaceError, RaftError
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
 
-COMMANDS_MAX: Final = 1000  # in one proposal
+PROPOSED_COMMANDS_MAX: Final = 1000
 # After its connection has ended, a resumable subscriber stays in the table for this long, so that
 # it can continue at another node. PUBLISH counts it meanwhile.
 LINGER_S: Final = 5.0
@@ -103,7 +103,7 @@ class SubscriberProposals:
             if not self._queue or self._machine.is_loading:
                 self._is_busy = False
                 return
-            commands = [*islice(self._queue.values(), COMMANDS_MAX)]
+            commands = [*islice(self._queue.values(), PROPOSED_COMMANDS_MAX)]
         writes: list[Write] = [(NO_ENVELOPE, each.encode()) for each in commands]
         try:
             self._propose(writes, lambda pending: self._on_outcome(commands, pending.error))

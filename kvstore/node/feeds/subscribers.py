@@ -39,15 +39,15 @@ from kvstore.protocol.glob_patterns import Matcher
 from kvstore.protocol.keyless_command_checks import CHANNEL_BYTES_MAX
 from kvstore.protocol.keyspace_events import event_messages
 from kvstore.protocol.resp import OK_LINE
-from kvstore.protocol.subscription_kind import Subscription, SubscriptionKind
-from kvstore.store.data.engine.execution_context import PublishedMessage
-from kvstore.store.state.local.apply_observers import AppliedChanges, ApplyObserver, PubSubEvent
-from kvstore.store.state.subscriptions import (
+from kvstore.protocol.subscriber_command import (
     Action,
     SubscriberChange,
     SubscriberCommand,
     SubscriberRow,
 )
+from kvstore.protocol.subscription_kind import Subscription, SubscriptionKind
+from kvstore.store.data.engine.execution_context import PublishedMessage, PubSubEvent
+from kvstore.store.state.local.apply_observers import AppliedChanges, ApplyObserver
 from kvstore.version import LOGGED_MESSAGES_LEVEL
 from raft.core.errors import NoSpaceError
 from raft.node import RaftNode

@@ -19,78 +19,24 @@ The rows are system keys, and do not advance the revision. The caller holds the 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from enum import Enum
-from typing import Final, NamedTuple
+from collections.abc import Iterable
+from typing import Final
 
 from kvstore.protocol.glob_patterns import Matcher, compile_glob
 from kvstore.protocol.keyspace_events import CHANNEL_PREFIX
 from kvstore.protocol.replies import Argv
+from kvstore.protocol.subscriber_command import (
+    Action,
+    SubscriberChange,
+    SubscriberCommand,
+    SubscriberRow,
+    decode_subscription,
+    encode_subscription,
+)
 from kvstore.protocol.subscription_kind import Subscription, SubscriptionKind
 from kvstore.store.state.system_keys import SUBSCRIBER, SUBSCRIPTION, SystemKeyspace
 
 _GLOB_SIGNS: Final = b"*?[\\"
-
-
-class Action(Enum):
-    """What a SUBSCRIBER command does."""
-
-    ADD = b"ADD"
-    REMOVE = b"REMOVE"
-    SET = b"SET"  # Replace all of the subscriber's subscriptions.
-    TAKE = b"TAKE"  # Like SET, but only for a resumable subscriber that is in the table.
-    DROP = b"DROP"  # Delete the subscriber, unless a later attempt has taken it.
-    MARK = b"MARK"  # Change nothing. Each node tells its subscribers their position in the log.
-
-
-class SubscriberCommand(NamedTuple):
-    """The arguments of the log command SUBSCRIBER."""
-
-    action: Action
-    id: bytes
-    attempt: int = 0
-    serial: int = 0
-    owner: bytes = b""
-    is_resumable: bool = False
-    subscriptions: Sequence[Subscription] = ()
-
-    def encode(self) -> Argv:
-        numbers = b"%d" % self.attempt, b"%d" % self.serial
-        header = self.action.value, self.id, *numbers, self.owner, b"%d" % self.is_resumable
-        return [b"SUBSCRIBER", *header, *map(_encode_subscription, self.subscriptions)]
-
-    @classmethod
-    def decode(cls, argv: Argv) -> SubscriberCommand:
-        _, action, id_, attempt, serial, owner, is_resumable, *names = argv
-        header = Action(action), id_, int(attempt), int(serial), owner, is_resumable == b"1"
-        return cls(*header, [*map(_decode_subscription, names)])
-
-
-class SubscriberRow(NamedTuple):
-    """What the table knows of a subscriber, apart from its subscriptions."""
-
-    attempt: int
-    serial: int
-    first_index: int  # the log index of the entry that has added the subscriber
-    is_resumable: bool
-    wants_events: bool  # It is resumable, and has at some time subscribed to keyspace events.
-    owner: bytes
-
-    def encode(self) -> bytes:
-        return b"%d %d %d %d %d %b" % self
-
-    @classmethod
-    def decode(cls, text: bytes) -> SubscriberRow:
-        *numbers, owner = text.split(b" ", 5)
-        attempt, serial, first_index, is_resumable, wants_events = map(int, numbers)
-        return cls(attempt, serial, first_index, bool(is_resumable), bool(wants_events), owner)
-
-
-class SubscriberChange(NamedTuple):
-    """A SUBSCRIBER command that was applied, and the subscriber's row after it."""
-
-    command: SubscriberCommand
-    row: SubscriberRow | None
 
 
 class SubscriptionTable:
@@ -190,7 +136,7 @@ class SubscriptionTable:
             )
         for suffix in self._system.suffixes(SUBSCRIPTION):
             id_, _, text = suffix.partition(b" ")
-            self._index_subscription(id_, _decode_subscription(text))
+            self._index_subscription(id_, decode_subscription(text))
 
     def _index_row(self, id_: bytes, row: SubscriberRow | None) -> None:
         if (old := self.rows.get(id_)) is not None:
@@ -231,14 +177,4 @@ def _may_match_events(subscription: Subscription) -> bool:
 
 
 def _subscription_key(id_: bytes, subscription: Subscription) -> bytes:
-    return b"%b%b %b" % (SUBSCRIPTION, id_, _encode_subscription(subscription))
-
-
-def _encode_subscription(subscription: Subscription) -> bytes:
-    kind, name = subscription
-    return b"%b:%b" % (kind.value, name)
-
-
-def _decode_subscription(text: bytes) -> Subscription:
-    kind, _, name = text.partition(b":")
-    return SubscriptionKind(kind), name
+    return b"%b%b %b" % (SUBSCRIPTION, id_, encode_subscription(subscription))

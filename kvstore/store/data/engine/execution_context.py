@@ -8,8 +8,9 @@ decide that by its own clock.
 
 from __future__ import annotations
 
-from typing import Any, Literal, NamedTuple, NewType
+from typing import Literal, NamedTuple, NewType
 
+from kvstore.protocol.subscriber_command import SubscriberChange
 from kvstore.protocol.subscription_kind import SubscriptionKind
 from kvstore.store.data.engine.local_key_state import LocalKeyState
 from kvstore.version import IDLE_TIMES_LEVEL, UNIX_EXPIRY_LEVEL
@@ -42,6 +43,9 @@ class PublishedMessage(NamedTuple):
     kind: SubscriptionKind
     channel: bytes
     text: bytes
+
+
+PubSubEvent = KeyspaceEvent | PublishedMessage | SubscriberChange
 
 
 class ExecutionContext:
@@ -82,7 +86,7 @@ class ExecutionContext:
         # ---- Not replicated ----
         # The list that collects keyspace events among other things (``AppliedChanges.events``), or
         # None if keyspace notifications are off.
-        self.events: list[Any] | None = None
+        self.events: list[PubSubEvent] | None = None
         self.local = LocalKeyState()
 
     def set_cluster_settings(self, level: int, clock_offset_ms: int) -> None:

@@ -36,13 +36,10 @@ from typing import ClassVar, NamedTuple
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.store.data.engine.dirty_rows import ModifiedKeys
-from kvstore.store.data.engine.execution_context import KeyspaceEvent, PublishedMessage
-from kvstore.store.state.subscriptions import SubscriberChange
+from kvstore.store.data.engine.execution_context import PubSubEvent
 from raft.core.entries import Entry
 
 log = logging.getLogger(__name__)
-
-PubSubEvent = KeyspaceEvent | PublishedMessage | SubscriberChange
 
 
 class ScriptResult(NamedTuple):
