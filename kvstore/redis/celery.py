@@ -35,7 +35,8 @@ from kvstore.redis.urls import join_urls
 __all__ = ["Backend", "Celery", "Transport"]
 
 TESTED_RELEASES: Final = ("5.4", "5.5", "5.6", "5.7")
-_CHECK_INTERVAL_S: Final = 1.0
+_CHECK_INTERVAL_S: Final = 0.2  # A frozen node is noticed only when its connections are checked.
+_RESULT_POLL_S: Final = 1.0
 _VERIFY: Final = {"ssl_cert_reqs": ssl.CERT_REQUIRED}
 
 
@@ -250,7 +251,7 @@ class _ResultConsumer(redis_backend.ResultConsumer):
     def drain_events(self, timeout: float | None = None) -> None:
         super().drain_events(timeout)
         keys = list(self.subscribed_to)
-        if not keys or time.monotonic() - self._polled_s < _CHECK_INTERVAL_S:
+        if not keys or time.monotonic() - self._polled_s < _RESULT_POLL_S:
             return
         self._polled_s = time.monotonic()
         with self.reconnect_on_error():

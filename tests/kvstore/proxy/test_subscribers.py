@@ -52,6 +52,9 @@ def test_subscriber_soon_continues_after_its_node_fails(driver, fault, wait_s_ma
     assert pubsub.get_message(timeout=HANG_S + 1) is None
     assert publisher.publish("news", "after") == 1
     assert next(messages)["data"] == b"after"
+    pubsub.close()
+    time.sleep(0.1)
+    assert publisher.publish("news", "to nobody") == 0
 
 
 @pytest.mark.parametrize("driver", ["proxy", "library"])
