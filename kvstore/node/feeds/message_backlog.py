@@ -1,6 +1,6 @@
 """``MessageBacklog``: the recent pub/sub messages, for subscribers that come from another node.
 
-Rule: ``list_from`` returns all messages from a log index on, or None. It never leaves one out.
+Rule: ``list_from`` returns all of a channel's messages from a log index on, or None.
 
 No I/O and no lock. See docs/adr/0057.
 """
@@ -8,11 +8,12 @@ No I/O and no lock. See docs/adr/0057.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 from itertools import takewhile
 from typing import Final
 
 from kvstore.node.feeds.pubsub import Message
+from kvstore.protocol.glob_patterns import Matcher
 
 MESSAGE_OVERHEAD_BYTES: Final = 300
 
@@ -28,6 +29,10 @@ class MessageBacklog:
             deque()
         )  # (index, messages, size)
         self._size_bytes = 0
+        # After a node's failure, thousands of subscribers resume in one log entry. They share this
+        # cache of the messages from ``_grouped_index`` on, by channel, as (index, number, message).
+        self._groups: dict[bytes, list[tuple[int, int, Message]]] | None = None
+        self._grouped_index = 0
 
     def add(self, index: int, messages: Sequence[Message]) -> None:
         """Append messages of the entry ``index``. A long entry may be added in several parts."""
@@ -35,6 +40,7 @@ class MessageBacklog:
             [MESSAGE_OVERHEAD_BYTES + len(each[1]) + len(each[2]) for each in messages]
         )
         self._entries.append((index, messages, size_bytes))
+        self._groups = None
         self._size_bytes += size_bytes
         self.added_count += len(messages)
         self.added_bytes += size_bytes
@@ -46,11 +52,29 @@ class MessageBacklog:
     def clear(self, first_index: int) -> None:
         """Drop all messages, and go on with those of the entry ``first_index``."""
         self._entries.clear()
-        self._size_bytes, self.first_index = 0, first_index
+        self._size_bytes, self.first_index, self._groups = 0, first_index, None
 
-    def list_from(self, index: int) -> list[Message] | None:
-        """Return the messages of the entry ``index`` and of all later ones, or None."""
+    def list_from(
+        self, index: int, channels: Iterable[bytes], patterns: Collection[Matcher]
+    ) -> list[Message] | None:
+        """Return the messages of the entry ``index`` and of all later ones, or None.
+
+        Only those are returned whose channel is among ``channels``, or matches a pattern.
+        """
         if index < self.first_index:
             return None
-        tail = [*takewhile(lambda entry: entry[0] >= index, reversed(self._entries))]
-        return [message for _, messages, _ in reversed(tail) for message in messages]
+        groups = self._group_by_channel(index)
+        names = groups.keys() & channels
+        for matches in patterns:
+            names.update(filter(matches, groups.keys() - names))
+        found = sorted(each for name in names for each in groups[name] if each[0] >= index)
+        return [message for _, _, message in found]
+
+    def _group_by_channel(self, index: int) -> dict[bytes, list[tuple[int, int, Message]]]:
+        if self._groups is None or index < self._grouped_index:
+            self._groups, self._grouped_index = {}, index
+            tail = [*takewhile(lambda entry: entry[0] >= index, reversed(self._entries))]
+            pairs = ((at, message) for at, messages, _ in reversed(tail) for message in messages)
+            for number, (at, message) in enumerate(pairs):
+                self._groups.setdefault(message[1], []).append((at, number, message))
+        return self._groups

@@ -273,6 +273,9 @@ class Subscribers(ApplyObserver):
         """End a change that was not committed in time. An UNSUBSCRIBE succeeds all the same."""
         client, registration.change = registration.client, None
         if change.action is Action.REMOVE:
+            # The client's count includes messages that a replay would now leave out.
+            if client in self._resumable and not self._send_position_or_close(registration):
+                return
             self._confirm_removal(client, change)
         else:
             error = self.proposals.last_error
@@ -431,7 +434,8 @@ class Subscribers(ApplyObserver):
         """Subscribe a client that resumes, and send it what it has missed. Return any refusal."""
         if row is None or row.owner != self.proposals.owner or change.next_index < row.first_index:
             return _gone("does not know this subscriber")
-        missed = self.backlog.list_from(change.next_index)
+        names = [name for _, name in change.subscriptions]
+        missed = self.backlog.list_from(change.next_index, names, change.matchers.values())
         if missed is None or not self.pubsub.attach(
             client, change.subscriptions, change.matchers, OK_LINE, missed, change.skipped_count
         ):
@@ -474,6 +478,15 @@ class Subscribers(ApplyObserver):
         for client, registration in self._resumable.items():
             self.pubsub.push(client, Position(registration.secret, next_index).encode_frame())
 
+    def _send_position_or_close(self, registration: _Registration, unlogged_count: int = 0) -> bool:
+        """Tell a subscriber where it is now. In the middle of an entry, close it and return False."""
+        if next_index := self._find_next_index():
+            position = Position(registration.secret, next_index, unlogged_count)
+            self.pubsub.push(registration.client, position.encode_frame())
+        else:
+            self._close(registration, "its position is unknown", lingers=True)
+        return bool(next_index)
+
     # ---- Any thread ----
 
     def publish_unlogged(self, message: Message) -> int:
@@ -482,16 +495,10 @@ class Subscribers(ApplyObserver):
         No other node could replay it, so a position tells each resumable subscriber of it.
         """
         with self._lock:
-            next_index = self._find_next_index()
             counts = self.pubsub.count_copies(message) if self._resumable else {}
             for client, count in counts.items():
-                if (registration := self._resumable.get(client)) is None:
-                    continue
-                if next_index:
-                    position = Position(registration.secret, next_index, count)
-                    self.pubsub.push(client, position.encode_frame())
-                else:
-                    self._close(registration, "its position is unknown", lingers=True)
+                if (registration := self._resumable.get(client)) is not None:
+                    self._send_position_or_close(registration, count)
             count = self.pubsub.publish(message)
             self.pubsub.flush_soon()
             return count

@@ -14,8 +14,10 @@ import pytest
 from kvstore.node.connections.client_mover import GRACE_S, ClientMover
 from kvstore.node.feeds import subscribers
 from kvstore.node.feeds.feeds import DRAIN_S_MAX, Feeds
+from kvstore.node.feeds.message_backlog import MessageBacklog
 from kvstore.node.feeds.subscriber_proposals import LINGER_S
 from kvstore.node.peers.stopping_nodes import StoppingNodes
+from kvstore.protocol.subscription_kind import SubscriptionKind
 from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
 from kvstore.store.state.entry_payload import encode_payload
 from raft.core.errors import NoSpaceError
@@ -259,6 +261,35 @@ def test_subscriber_resumes_although_its_last_unsubscribe_was_committed(dial):
 
     assert new.ask(f"ONCE RESUBSCRIBE {position} 0 1 SUBSCRIBE a") == b"OK"
     assert rest_of(new)[:-1] == [[b"message", b"a", b"x"]]
+
+
+def test_unsubscribe_that_is_not_committed_gets_a_position_too(dial, node, monkeypatch):
+    old, new, publisher = dial("ONCE POSITIONS"), dial(), dial(is_plain=True)
+    subscribe(old, "SUBSCRIBE a", "SUBSCRIBE b")
+    count_at(publisher, "a")
+    assert old.read() == [b"message", b"a", b"x"]
+    with monkeypatch.context() as outage:
+        outage.setattr(node, "propose_later", Mock(side_effect=NoSpaceError("the disk is full")))
+        # From the earlier position, the message on "a" would be counted as one on "b".
+        position = subscribe(old, "UNSUBSCRIBE a")
+    count_at(publisher, "b")
+
+    assert new.ask(f"ONCE RESUBSCRIBE {position} 0 1 SUBSCRIBE b") == b"OK"
+    assert rest_of(new)[:-1] == [[b"message", b"b", b"x"]]
+
+
+def test_replays_share_one_pass_over_the_backlog():
+    backlog, matches = MessageBacklog(1 << 20, 1), Mock(side_effect=b"b".__eq__)
+    messages = [(SubscriptionKind.CHANNEL, name.encode(), b"x") for name in "abcabcab"]
+    for index, message in enumerate(messages[:-1], 1):
+        backlog.add(index, [message])
+
+    assert backlog.list_from(4, [b"a"], [matches]) == [messages[at] for at in (3, 4, 6)]
+    assert matches.call_count == 2  # It is called for each other channel, not for each message.
+    assert backlog.list_from(1, [b"c"], []) == [messages[2], messages[5]]
+    assert backlog.list_from(4, [b"c"], []) == [messages[5]]
+    backlog.add(8, messages[-1:])
+    assert backlog.list_from(6, [b"b"], []) == messages[-1:]
 
 
 @pytest.mark.parametrize(
