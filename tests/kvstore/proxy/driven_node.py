@@ -40,13 +40,13 @@ class DrivenNode:
     has_pooled_proxy = False  # whether runs against this node enable the proxy's pool
 
     def __init__(self, service: Service, clock: SteppedClock, sock: socket.socket) -> None:
-        self.service, self.clock, self._sock = service, clock, sock
+        self.service, self.clock = service, clock
         self.connections: list[NodeConnection] = []
-        self._direct = Executor(self.new_client())
+        self._direct = Executor(self.new_client(sock))
 
-    def new_client(self) -> Client:
+    def new_client(self, sock: socket.socket) -> Client:
         """Return a server-side client object, whose socket is open but never used."""
-        client = Client(self.service, self._sock, "127.0.0.1:1")
+        client = Client(self.service, sock, "127.0.0.1:1")
         client.wire_protocol = "resp"
         self.service.access.log_in_as_default(client)
         return client
@@ -94,7 +94,9 @@ class NodeConnection(asyncio.Protocol):
 
     def __init__(self, node: DrivenNode, transport: asyncio.Transport) -> None:
         self._node, self._transport = node, transport
-        client = self._client = node.new_client()
+        # The sockets are its own, because the node shuts down that of a subscriber that has moved.
+        self._sockets = socket.socketpair()
+        client = self._client = node.new_client(self._sockets[0])
         self._parser = client.parser = RequestParser(node.service.settings.request_bytes_max)
         self._executor = Executor(client)
         self._items: list[ParsedRequest] = []  # requests that were received but not yet started
@@ -163,6 +165,8 @@ class NodeConnection(asyncio.Protocol):
         del service.clients[client.id]
         if client.output_buffer is not None:
             client.cancel_push_feeds(may_resume=True)
+        for sock in self._sockets:
+            sock.close()
         if service.store.deliveries:
             service.pop_acks.cron()
             self._node.feed("PING")
