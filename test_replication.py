@@ -35,7 +35,7 @@ from cluster_manager import ClusterManager
 from kvstore.client import JSONValue
 from kvstore.errors import KVError, MismatchError
 from kvstore.settings.container import PASSWORD_VARIABLES
-from kvstore.version import VERSION
+from kvstore.version import PROGRAM, VERSION
 from raft.core.entries import Entry, EntryKind, HardState
 from raft.core.membership import Identity, Member, MemberId, Membership, new_id
 from raft.core.messages import Message, VoteReply, VoteRequest
@@ -497,7 +497,12 @@ class Candidate:
         self._boot_id = new_id()
         self._replies: list[VoteReply] = []
         self._listener = PeerListener(
-            "127.0.0.1", 0, boot_id=self._boot_id, lease_reads=False, on_fatal=self._on_fatal
+            "127.0.0.1",
+            0,
+            boot_id=self._boot_id,
+            lease_reads=False,
+            on_fatal=self._on_fatal,
+            own_version=PROGRAM,
         )
         peer_port = self._listener.address[1]
         self.member = Member(new_id(), name, "127.0.0.1", 1, peer_port, voter=True)
@@ -522,6 +527,7 @@ class Candidate:
             address=self._listener.address,
             boot_id=self._boot_id,
             lease_reads=False,
+            own_version=PROGRAM,
             on_up=lambda member_id: None,
             on_peer_dead=lambda member_id: None,
             on_fatal=self._on_fatal,
