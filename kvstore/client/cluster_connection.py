@@ -374,5 +374,5 @@ def _must_not_repeat(request: Request, level: int) -> bool:
         spec = lookup(argv)
     except BadRequestError:
         return False
-    changes = spec.flags & {"write", "admin", "primary"} or has_write_subcommand(spec, argv)
+    changes = spec.flags & {"write", "admin"} or has_write_subcommand(spec, argv)
     return spec.name == "CLIENT" or bool(changes)

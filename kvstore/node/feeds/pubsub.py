@@ -29,6 +29,9 @@ from raft.util.clock import Clock
 
 NAMES_BYTES_MAX: Final = 32 << 20  # the limit for one client's channel names and patterns together
 NAME_OVERHEAD_BYTES: Final = 64  # even a short name takes some memory
+# Every node compiles a pattern while it applies the log, at about 12 ms for each KiB. So a byte of
+# a pattern counts this many times, which leaves a client 256 KiB of patterns.
+PATTERN_WEIGHT: Final = 128
 # Buffered Pub/Sub messages are sent as soon as they exceed this size. A larger batch might not fit
 # into a socket's send buffer.
 DEFERRED_BYTES_MAX: Final = 16 * 1024
@@ -61,6 +64,12 @@ class Subscriber(Protocol):
 Message = tuple[SubscriptionKind, bytes, bytes]  # (kind, channel, payload)
 Listeners = dict[Subscriber, None]  # an ordered set, oldest subscription first
 _NO_LISTENERS: Final[Listeners] = {}
+
+
+def _weigh(kind: SubscriptionKind, name: bytes) -> int:
+    """Return how much a subscription counts against NAMES_BYTES_MAX."""
+    weight = PATTERN_WEIGHT if kind is SubscriptionKind.PATTERN else 1
+    return weight * len(name) + NAME_OVERHEAD_BYTES
 
 
 class PubSub:
@@ -100,9 +109,12 @@ class PubSub:
         NAMES_BYTES_MAX.
         """
         new = {(k, name) for k, name in subscriptions if name not in self.list_names(subscriber, k)}
-        added_bytes = sum(len(name) + NAME_OVERHEAD_BYTES for _, name in new)
+        added_bytes = sum(_weigh(kind, name) for kind, name in new)
         if self._names_bytes[subscriber] + added_bytes > NAMES_BYTES_MAX:
-            raise TooLargeError(f"a client may listen to names of {NAMES_BYTES_MAX} bytes at most")
+            raise TooLargeError(
+                f"a client may listen to names of {NAMES_BYTES_MAX} bytes at most, or to patterns of "
+                f"{NAMES_BYTES_MAX // PATTERN_WEIGHT}: use fewer, or several connections"
+            )
         patterns = (name for kind, name in subscriptions if kind is SubscriptionKind.PATTERN)
         return {name: compile_glob(name) for name in patterns}
 
@@ -135,7 +147,7 @@ class PubSub:
         own = self._names.setdefault(subscriber, {kind: {} for kind in SubscriptionKind})
         if name not in own[kind]:
             own[kind][name] = None
-            self._names_bytes[subscriber] += len(name) + NAME_OVERHEAD_BYTES
+            self._names_bytes[subscriber] += _weigh(kind, name)
         self._listeners[kind].setdefault(name, {})[subscriber] = None
 
     def unsubscribe(
@@ -169,7 +181,7 @@ class PubSub:
         if own is None or name not in own[kind]:
             return
         del own[kind][name]
-        self._names_bytes[subscriber] -= len(name) + NAME_OVERHEAD_BYTES
+        self._names_bytes[subscriber] -= _weigh(kind, name)
         if not any(own.values()):
             del self._names[subscriber], self._names_bytes[subscriber]
         listeners = self._listeners[kind][name]

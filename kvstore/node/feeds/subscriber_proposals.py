@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Final
 
@@ -24,6 +24,7 @@ from kvstore.protocol.subscriber_command import Action, SubscriberCommand
 from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
 from kvstore.store.state.entry_payload import NO_ENVELOPE, Write
 from raft.core.errors import AskAgainError, NoSpaceError, RaftError
+from raft.core.limits import SHARED_ENTRY_BYTES_MAX
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
 
@@ -103,7 +104,7 @@ class SubscriberProposals:
             if not self._queue or self._machine.is_loading:
                 self._is_busy = False
                 return
-            commands = [*islice(self._queue.values(), PROPOSED_COMMANDS_MAX)]
+            commands = _take_batch(self._queue.values())
         writes: list[Write] = [(NO_ENVELOPE, each.encode()) for each in commands]
         try:
             self._propose(writes, lambda pending: self._on_outcome(commands, pending.error))
@@ -159,3 +160,14 @@ class SubscriberProposals:
                 row = table.rows.get(id_)
                 if row and row.owner == owner and (is_overdue or not row.is_resumable):
                     self.drop(id_, row.attempt)
+
+
+def _take_batch(queued: Iterable[SubscriberCommand]) -> list[SubscriberCommand]:
+    """Return the first commands, up to the one that fills a log entry with its names."""
+    batch, size_bytes = [], 0
+    for command in islice(queued, PROPOSED_COMMANDS_MAX):
+        batch.append(command)
+        size_bytes += sum(len(name) for _, name in command.subscriptions)
+        if size_bytes >= SHARED_ENTRY_BYTES_MAX:
+            break
+    return batch

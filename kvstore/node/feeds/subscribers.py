@@ -211,9 +211,11 @@ class Subscribers(ApplyObserver):
 
         The client gets OK, and then the messages that it has missed. Raises KVError.
         """
+        if read_count < position.unlogged_count:
+            raise _gone("can't replay a message that is not in the log")
         change = _Change(Action.TAKE, subscriptions, self.pubsub.prepare(client, subscriptions))
         change.next_index = position.next_index
-        change.skipped_count = max(0, read_count - position.unlogged_count)
+        change.skipped_count = read_count - position.unlogged_count
         registration = _Registration(client, position.secret, True, attempt, change=change)
         with self._lock:
             if not self.has_table or position.next_index < self.backlog.first_index:

@@ -26,7 +26,7 @@ def lack_function(library, name):
 def getsockopt(self, level, option, *size, real=socket.socket.getsockopt):
     if level != socket.IPPROTO_TCP:
         return real(self, level, option, *size)
-    return refuse() if IS_REFUSING else b""
+    return refuse() if IS_REFUSING else b"" if size else 0
 
 
 def setsockopt(self, *args, real=socket.socket.setsockopt):

@@ -136,6 +136,15 @@ def test_subscribe_is_refused_above_the_size_limit_for_channel_names(
         )
 
 
+def test_patterns_have_a_lower_size_limit_than_channel_names(pubsub: PubSub) -> None:
+    """Every node compiles each pattern while it applies the log."""
+    names = [b"%04000d" % number for number in range(100)]
+    subscribe(pubsub, Listener(), SubscriptionKind.CHANNEL, names)
+
+    with pytest.raises(TooLargeError, match="patterns of 262144"):
+        subscribe(pubsub, Listener(), SubscriptionKind.PATTERN, names)
+
+
 # ---- On connections ------------------------------------------------------------------------------
 
 

@@ -253,6 +253,15 @@ def test_position_accounts_for_a_message_that_is_not_in_the_log(dial, from_peer)
     assert rest_of(new)[:-1] == [[b"message", b"a", b"missed"]]
 
 
+def test_resume_is_refused_if_a_message_outside_the_log_was_not_read(dial, from_peer):
+    old, new = dial("ONCE POSITIONS"), dial()
+    subscribe(old, "SUBSCRIBE a")
+    from_peer(b"", b"a", b"broadcast", b"peer", b"1")
+    position = position_in(old.read())
+
+    assert "not in the log" in new.ask(f"ONCE RESUBSCRIBE {position} 0 1 SUBSCRIBE a")
+
+
 def test_subscriber_resumes_although_its_last_unsubscribe_was_committed(dial):
     old, new = dial("ONCE POSITIONS"), dial()
     position = subscribe(old, "SUBSCRIBE a")

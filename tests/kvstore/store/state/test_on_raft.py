@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -32,7 +33,9 @@ from raft.core.errors import (
 from raft.core.limits import STEP_S_MAX
 from raft.core.membership import Member, new_id
 from raft.core.messages import FIRST_VERSION
+from raft.driver.peers import Peers
 from raft.requests.pending import PendingRequest
+from raft.transport.frames import Hello
 from tests.raft.support.trio import ENDLESS, QUICK, making
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
 from tests.support.in_process.store_trio import StoreTrio, command
@@ -251,6 +254,21 @@ def test_join_is_rejected_if_the_leader_cannot_reach_the_advertised_address(
         change_members(leader.node, joining(newcomer._replace(peer_port=secondary.peer_port)))
 
     assert len(leader.status.members) == 3
+
+
+def test_node_below_the_agreed_level_cannot_join(
+    make_trio: Callable[..., StoreTrio], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It would exit at its first entry, and could cost the cluster its majority."""
+    trio = make_trio(count=1)
+    leader, newcomer = trio.leader(), trio.new_member("n9")
+    hello = Mock(Hello, sender=newcomer.member_id, boot_id="0" * 16, peer_version=OLDEST_PEER)
+    monkeypatch.setattr(Peers, "probe_address", lambda peers, there: hello)
+    store = leader.machine.store
+    monkeypatch.setattr(store, "cluster_level", store.cluster_level._replace(level=PROGRAM.level))
+
+    with pytest.raises(NotNowError, match=f"agreed on level {PROGRAM.level}: start a newer"):
+        change_members(leader.node, joining(newcomer))
 
 
 def test_node_that_accepts_connections_but_never_answers_cannot_join(
