@@ -69,10 +69,9 @@ def _stop_after_parsing(monkeypatch):
     monkeypatch.setattr(logging, "basicConfig", lambda **_: None)
     monkeypatch.setattr(proxy, "Connector", lambda files: files and files.is_on and files)
     monkeypatch.setattr(proxy, "Shared", lambda cluster, _, files: capture(cluster.given, files))
-    monkeypatch.setattr("kvstore.client.client.NodeDirectory", list)
     monkeypatch.setattr(
         "kvstore.client.client.ConnectionPool",
-        lambda seeds, login: capture(seeds, login.speaks_tls),
+        lambda seeds, login, _: capture([*seeds], login.speaks_tls),
     )
     logins = []
     monkeypatch.setattr(kubernetes_hooks, "use_login", logins.append)
