@@ -72,6 +72,7 @@ UNSUITABLE_COMMANDS: Final[Mapping[bytes, str]] = {
         or "subscribes" in row.flags
         if row.name != "CLIENT"
     },
+    **{name.encode(): "open_subscription() gives the messages" for name in SUBSCRIBE_COMMANDS},
     b"AUTH": "as_user() gives a client with another login",
     b"SELECT": "in_database() gives a client for another database",
     b"FOLLOW": "watch() gives the changes one by one",

@@ -552,6 +552,7 @@ def test_client_returns_the_status_of_one_node_or_of_all(
     [
         # On a pooled connection, READONLY could give another thread a stale read.
         *((name, name) for name in ("READONLY", "hello", "QUIT")),
+        ("SUBSCRIBE", "open_subscription"),
         # BACKUP answers with a stream of bytes instead of one reply.
         ("BACKUP", "^BACKUP is not supported by this client: .*cluster_manager.py backup"),
     ],
