@@ -36,7 +36,8 @@ PATTERN_WEIGHT: Final = 128
 # into a socket's send buffer.
 DEFERRED_BYTES_MAX: Final = 16 * 1024
 FLUSH_DELAY_S_MIN: Final = 0.0005  # the event loop can't sleep for much less
-FLUSH_DELAY_S_MAX: Final = 0.003
+FLUSH_DELAY_S_MAX: Final = 0.005
+FLUSH_DELAY_FACTOR: Final = 3  # Under load, flushes then take about a quarter of the time.
 
 
 class SubscriberSocket(Protocol):
@@ -269,7 +270,7 @@ class PubSub:
         """Send the collected messages now, or under load within FLUSH_DELAY_S_MAX.
 
         A flush costs one system call per subscriber, however many messages it carries. So after a
-        slow flush of several messages, the next one waits as long, to collect more of them.
+        slow flush of several messages, the next one waits a few times as long, to collect more.
         """
         with self._lock:
             if not self._deferred:
@@ -282,7 +283,8 @@ class PubSub:
             self.flush()
             now_s = self._clock.now_s()
             if has_several and now_s - began_s >= FLUSH_DELAY_S_MIN:
-                self._next_flush_s = now_s + min(now_s - began_s, FLUSH_DELAY_S_MAX)
+                delay_s = FLUSH_DELAY_FACTOR * (now_s - began_s)
+                self._next_flush_s = now_s + min(delay_s, FLUSH_DELAY_S_MAX)
 
     def flush(self) -> None:
         """Send the collected messages now."""
