@@ -79,7 +79,7 @@ def test_subscriber_gets_a_message_once_per_matching_channel_and_pattern(pubsub:
 
 def test_slow_flush_of_several_messages_delays_the_next_one() -> None:
     clock, loop = Mock(), Mock()
-    clock.now_s.side_effect = [0.0, 0.002, 0.003, 0.004, 0.004]
+    clock.now_s.side_effect = [0.0, 0.001, 0.003, 0.004, 0.004]
     pubsub, listener = PubSub(nullcontext(), clock, loop), Mock(protocol=2)
     subscribe(pubsub, listener, SubscriptionKind.CHANNEL, [b"a"])
     pushes_counts = []
