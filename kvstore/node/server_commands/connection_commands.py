@@ -29,10 +29,7 @@ from kvstore.protocol.replies import (
     SimpleString,
     Verbatim,
 )
-
-# The Redis version that HELLO reports. redis-py and Jedis enable client-side caching only from this
-# version on (docs/adr/0025).
-HELLO_VERSION: Final = b"7.4.0"
+from kvstore.version import REDIS_VERSION
 
 
 class NoProtoError(BadRequestError):
@@ -133,7 +130,7 @@ def hello(client: Client, argv: Argv) -> Reply:
     client.protocol, client.name = protocol, name
     return {
         b"server": b"redis",
-        b"version": HELLO_VERSION,
+        b"version": REDIS_VERSION.encode(),
         b"proto": protocol,
         b"id": client.id,
         b"mode": b"standalone",
