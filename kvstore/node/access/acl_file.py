@@ -127,6 +127,7 @@ def read_first_users(settings: Settings) -> list[AclLine]:
     """Read the users in this node's ACL file or redis.conf, in order to import them.
 
     Raises AclFileError if the import would leave no user who can log in and run ACL SETUSER.
+    A single node with a redis.conf needs no such user, because it applies its file at each start.
     """
     lines = read_user_lines(settings, may_be_empty=settings.redis.is_single_node)
     origins = [origin for origin, _ in settings.redis.users]
@@ -144,6 +145,8 @@ def read_first_users(settings: Settings) -> list[AclLine]:
                 f"{origin}: the user default is off, so {what} would admit nobody. Turn it on, or "
                 f"leave that {kind} out"
             )
+    if settings.redis.is_single_node:
+        return lines
     if settings.has_password and may_change_users(users[DEFAULT_USER]):
         return lines
     if not has_administrator(users.values()):

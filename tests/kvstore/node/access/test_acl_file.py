@@ -155,3 +155,13 @@ def test_acl_file_of_a_new_cluster_must_leave_at_least_one_administrator(
             read_first_users(parse_settings(flags, {}))
     else:
         assert read_first_users(parse_settings(flags, {}))
+
+
+def test_only_a_single_node_with_a_redis_conf_needs_no_administrator(path: Path) -> None:
+    path.write_text("user default off\nuser app on >a ~* +@all -@dangerous")
+    conf = path.with_name("redis.conf")
+    conf.write_text(f"bind 127.0.0.1\naclfile {path}\n")
+
+    assert len(read_first_users(parse_settings([str(conf)], {}))) == 2
+    with pytest.raises(AclFileError, match="no user would be left"):
+        read_first_users(parse_settings([str(conf), "--bootstrap-expect=3"], {}))
