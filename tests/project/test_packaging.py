@@ -27,6 +27,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 DATA_FILES = (
     "kvstore/node/scripts/prelude.lua",
     "kvstore/node/scripts/libraries.lua",
+    "kvstore/node/scripts/varargs.lua",
     *(
         path.relative_to(ROOT).as_posix()
         for suffix in ("html", "css", "js")

@@ -54,6 +54,7 @@ _LIMIT_ERRORS: Final = {
 }
 
 _PRELUDE: Final = Path(__file__).with_name("prelude.lua").read_bytes()
+_VARARGS: Final = Path(__file__).with_name("varargs.lua").read_bytes()
 _LIBRARIES: Final = Path(__file__).with_name("libraries.lua").read_bytes()
 
 
@@ -110,6 +111,7 @@ class Sandbox:
             lambda level, text: self.on_log(int(level), text),
             version.encode(),
             major << 16 | minor << 8 | patch,
+            self._lua.compile(_VARARGS, b"=varargs")(),
             self._lua.compile(_LIBRARIES, b"=libraries"),
             self._lua.table_from(lua_bits.FUNCTIONS),
         )

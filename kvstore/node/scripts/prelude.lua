@@ -1,10 +1,10 @@
 -- The Lua side of the sandbox: protected globals, the redis table, and conversion of replies.
-local ask, ask_long, sha1hex, write_log, version, version_number, load_libraries, library_functions = ...
+local ask, ask_long, sha1hex, write_log, version, version_number, load_safely, load_libraries, library_functions = ...
 local clock, error, getinfo, getmetatable, ipairs, next, pairs = os.clock, error, debug.getinfo, getmetatable, ipairs, next, pairs
 local rawget, select, setfenv, setmetatable, tostring, type = rawget, select, setfenv, setmetatable, tostring, type
 local byte, format, gsub, find, lower, sub = string.byte, string.format, string.gsub, string.find, string.lower, string.sub
-local dump, match, tonumber, unpack = string.dump, string.match, tonumber, unpack
-local ceil, concat, floor, loadstring, xpcall = math.ceil, table.concat, math.floor, loadstring, xpcall
+local match, tonumber, unpack = string.match, tonumber, unpack
+local ceil, concat, floor, xpcall = math.ceil, table.concat, math.floor, xpcall
 local collectgarbage, newproxy, pcall, sethook = collectgarbage, newproxy, pcall, debug.sethook
 
 local protocol -- the RESP version set by redis.setresp
@@ -112,6 +112,9 @@ local function protected(values)
 end
 
 local strict = {__index = function(_, name)
+  if name == "__select" then -- for varargs.lua; as it is no field, ``pairs(_G)`` does not list it
+    return select
+  end
   error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
 end}
 local globals = setmetatable({}, strict)
@@ -153,6 +156,7 @@ end
 for _, name in ipairs({"coroutine", "math", "string", "table"}) do
   globals[name] = protected(_G[name])
 end
+globals.os = protected({clock = clock})
 globals._G = protected(globals)
 
 local strings = getmetatable("")
@@ -196,63 +200,6 @@ function globals.xpcall(...)
   end))
 end
 
--- Whether a function in this chunk takes "..." after more than one named parameter. Calling such a
--- function can make Lua 5.1 write beyond its stack (CVE-2014-5461). The check parses the bytecode, whose
--- format is in Lua's ldump.c.
-local function has_wide_function(chunk)
-  local code, at = dump(chunk), 13 -- skip the 12-byte header
-
-  local function integer()
-    local a, b, c, d = byte(code, at, at + 3)
-    at = at + 4
-    return a + 256 * (b + 256 * (c + 256 * d))
-  end
-
-  local function skip(size, count)
-    at = at + size * count
-  end
-
-  local function skip_string()
-    skip(1, integer() + 4) -- the size has 8 bytes
-  end
-
-  local function is_wide()
-    skip_string() -- the source name
-    skip(4, 2) -- the first and last line numbers
-    local _, parameters, varargs = byte(code, at, at + 2)
-    if varargs ~= 0 and parameters > 1 then
-      return true
-    end
-    skip(1, 4)
-    skip(4, integer()) -- instructions
-    for _ = 1, integer() do -- constants
-      local kind = byte(code, at)
-      skip(1, 1)
-      if kind == 4 then
-        skip_string()
-      else
-        skip(1, kind == 3 and 8 or kind) -- a number takes 8 bytes, a boolean 1, and nil 0
-      end
-    end
-    for _ = 1, integer() do
-      if is_wide() then
-        return true
-      end
-    end
-    skip(4, integer()) -- the lines of the instructions
-    for _ = 1, integer() do -- local variables
-      skip_string()
-      skip(4, 2)
-    end
-    for _ = 1, integer() do -- upvalues
-      skip_string()
-    end
-    return false
-  end
-
-  return is_wide()
-end
-
 -- Compile source code for the sandbox. Bytecode is refused, because Lua does not verify it, and it
 -- could escape the sandbox.
 local function compile(code, name)
@@ -262,12 +209,9 @@ local function compile(code, name)
   -- Lua 5.1 copies the name up to a zero byte, and may free the copy while it compiles (CVE-2025-49844).
   -- So cut the name there first. Lua interns strings, so the copy is then ``name``, which stays referenced.
   name = match(name, "^%Z*")
-  local chunk, mistake = loadstring(code, name)
+  local chunk, mistake = load_safely(code, name)
   if mistake == "not enough memory" then
     met_limit = "memory"
-  end
-  if chunk and find(code, "...", 1, true) and has_wide_function(chunk) then
-    return nil, "a function with '...' may have one other parameter at most"
   end
   return chunk and setfenv(chunk, environment), mistake
 end

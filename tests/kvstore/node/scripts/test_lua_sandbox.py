@@ -245,7 +245,7 @@ def test_bad_argument_to_a_lua_builtin_names_the_script_line(
 @pytest.mark.parametrize(
     "name",
     [
-        *("python", "os", "io", "debug", "package", "require", "module", "dofile", "loadfile"),
+        *("python", "io", "debug", "package", "require", "module", "dofile", "loadfile"),
         *("getfenv", "setfenv", "newproxy", "print"),
     ],
 )
@@ -269,29 +269,69 @@ def test_lua_unpack_refuses_huge_ranges(sandbox: Sandbox, bounds: str) -> None:
     assert "too many results to unpack" in run(sandbox, f"return {{unpack({{}}, {bounds})}}")
 
 
-@pytest.mark.parametrize(
-    ("code", "is_refused"),
-    [
-        ("local function f(a, ...) return ... end return select('#', f(1, 2, 3))", False),
-        ("local function f(a, b, c) return 'a, b, ...' end return f()", False),
-        ("local function f(a, b, ...) end", True),
-        ("local t = {f = function(a, --[[)]] b, ...) end}", True),
-        ("function t:f(a, ...) end", True),
-        (
-            """local a, b, c = 'x', 1.5, true if a == nil then return -1 end
-            local function f(d) return function() return a, b, c, d end end
-            return function() return function(a, b, ...) return f, false end end""",
-            True,
-        ),
-    ],
-)
-def test_vararg_function_that_could_overflow_the_lua_stack_is_refused(
-    sandbox: Sandbox, code: str, is_refused: bool
-) -> None:
-    why = "a function with '...' may have one other parameter at most"
-    text = run(sandbox, f"local f, why = loadstring([==[{code}]==]) return {{why}}")
+VARARG_SCRIPTS = [
+    "local function f(a, ...) return ... end return f(1, 2, 3)",
+    "local function f(a, b, ...) return a, b, arg.n, unpack(arg) end return f(1, 2, 3, 4)",
+    "local function f(a, b, ...) return b, a, ... end return f(1, 2, 3, nil)",
+    "local function f(a, b, c, ...) return c, select('#', ...), (...), #{...} end return f(1)",
+    "local t = {n = 7} function t:f(a, ...) return self.n, a, ... end return t:f(1, 2, 3)",
+    "local function f(select, b, ...) select = 5 return select, b,... end return f(1, 2, 3)",
+    "local function f(a, --[[),]] b, -- ...)\n ... ) return...,a..b.. ... end return f(1, 2, 3)",
+    r"""local function f(a, b, ...) return 'end\\', "\"...", [=[]] end ...]=], ... end return f(1, 2, 3)""",
+    "local function f(a, b, ...) local c = ...\n(tostring)(a) return c end return f(1, 2, 3)",
+    """local function f(a, b, ...)
+        for _ = 1, 2 do if a then repeat a = a + ... until true elseif b then end end
+        local function g(...) return ... end
+        local function h(c, d, e, ...) return e, ... end
+        return a, g(b), h(0, ...)
+    end
+    return select('#', ...), f(1, 2, 3, 4, 5) -- end""",
+    "local function f(a,\nb,\n...)\nerror(..., 1) end return pcall(f, 1, 2, 'line')",
+    "local function f(a, b, ...) error(..., 2) end\nreturn pcall(function() f(1, 2, 'x') end)",
+]
 
-    assert text == (f"*1 ${len(why)} {why}" if is_refused else "*0")
+
+@pytest.mark.parametrize("code", VARARG_SCRIPTS)
+def test_vararg_function_gives_the_same_results_as_in_plain_lua(
+    sandbox: Sandbox, code: str
+) -> None:
+    script = f"""local function show(...)
+        local shown = {{}}
+        for i = 1, select('#', ...) do shown[i] = tostring((select(i, ...))) end
+        return table.concat(shown, '|')
+    end
+    return show(assert(loadstring([==[{code}]==], 'code'))())"""
+    expected = pytest.importorskip("lupa.lua51").LuaRuntime().execute(script)
+
+    assert run(sandbox, script) == f"${len(expected)} {expected}"
+
+
+@pytest.mark.parametrize("result", ["select('#', ...)", "arg.n"])
+def test_vararg_function_with_many_missing_arguments_stays_within_the_stack(
+    sandbox: Sandbox, result: str
+) -> None:
+    """A new coroutine has a small stack, whose end these calls reach at one depth or another."""
+    names = ", ".join(f"p{number}" for number in range(150))
+    code = f"""local function f({names}, ...) return {result} + 1 end
+    local function descend(depth) return 0 + (depth == 0 and f() or descend(depth - 1)) end
+    local sum = 0
+    for depth = 1, 200 do sum = sum + coroutine.wrap(descend)(depth) end
+    return sum"""
+
+    assert run(sandbox, code) == ":200"
+
+
+def test_library_can_call_a_vararg_function_while_it_loads(sandbox: Sandbox) -> None:
+    code = b"""local function add(a, b, ...) redis.register_function(a .. b, ...) end
+    add('na', 'me', function() end)"""
+
+    assert [*sandbox.load_library(code)] == [b"name"]
+
+
+def test_os_library_has_only_a_clock(sandbox: Sandbox) -> None:
+    code = "local names = {type(os.clock())} for k in pairs(os) do names[#names + 1] = k end"
+
+    assert run(sandbox, f"{code} return names") == "*2 $6 number $5 clock"
 
 
 def test_lua_unpack_function_can_return_a_slice_of_a_list(sandbox: Sandbox) -> None:
