@@ -204,6 +204,44 @@ def test_noloop_option_hides_a_clients_own_writes_at_a_secondary(trio: Cluster) 
         trio.eventually(lambda: reader.catch_up().invalidations, "it hears of that")
 
 
+def test_noloop_option_hides_only_a_clients_own_scripts(trio: Cluster) -> None:
+    """Scripts that arrive together normally share a log entry."""
+    primary, increment = trio.primary(), "return(redis.call('INCR',KEYS[1]))"
+    library = f"#!lua name=noloop\nredis.register_function('up', function(KEYS) {increment} end)"
+    own = f"EVAL {increment} 1 mine"
+    for node_id in (primary, trio.others(primary)[0]):
+        with trio.resp(node_id) as writer, trio.resp(node_id) as connection:
+            assert writer.ask("FUNCTION", "LOAD", "REPLACE", library) == b"noloop"
+            reader = CachingReader(connection, Random(1))
+            reader.ask("CLIENT TRACKING ON NOLOOP")
+            reader.get(b"mine")
+            reader.ask(own, "INCR mine", "FCALL up 1 mine", "MULTI", own, "EXEC", "PING")
+            assert not reader.catch_up().invalidations
+
+            with ThreadPoolExecutor(1) as pool:
+                for _ in range(50):
+                    reader.get(b"mine")
+                    reader.get(b"theirs")
+                    other = pool.submit(writer.ask, "EVAL", increment, "1", "theirs")
+                    reader.ask(own, "EVAL return 0")
+                    other.result()
+                    assert {b"mine", b"theirs"} & {*reader.catch_up().cache} == {b"mine"}
+
+
+def test_noloop_client_hears_of_an_expired_key_that_its_script_has_met(trio: Cluster) -> None:
+    """The script's read deletes the key, in the script's own log entry."""
+    with trio.resp(trio.primary()) as connection:
+        reader = CachingReader(connection, Random(1))
+        reader.ask("CLIENT TRACKING ON NOLOOP", "SET brief 1 PX 100")
+        reader.get(b"brief")
+
+        def is_forgotten() -> bool:
+            reader.ask("EVAL return(redis.call('get','brief')) 0")
+            return b"brief" not in reader.cache
+
+        trio.eventually(is_forgotten, "the key is invalidated")
+
+
 def test_node_without_a_majority_invalidates_all_client_side_caches(trio: Cluster) -> None:
     """The other nodes may have a new primary whose writes this node would never hear of."""
     alone = trio.secondaries()[0]

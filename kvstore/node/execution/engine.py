@@ -25,6 +25,7 @@ from kvstore.node.execution.admission import admit
 from kvstore.node.execution.reads import execute_reads
 from kvstore.node.execution.request import PopAck, Request, Transaction, Watch
 from kvstore.node.feeds.blocking.blocked_client import BlockedClient
+from kvstore.node.feeds.tracking.tracking_table import ClientCache
 from kvstore.node.persistence.state_machine import needs_new_admission, write_results
 from kvstore.node.scripts.script_request import Outcome, ScriptRequest, StepFailedError
 from kvstore.protocol.batch_tag import BatchTag
@@ -35,6 +36,7 @@ from kvstore.store.commands.dispatch import parse_command
 from kvstore.store.state.entry_payload import Write
 from kvstore.store.state.internal_entries import due_clock_entry
 from kvstore.store.state.store import Result
+from kvstore.version import NOLOOP_SCRIPTS_LEVEL
 from raft.core.errors import AskAgainError, RaftError
 from raft.requests.pending import PendingRequest
 
@@ -185,6 +187,17 @@ class Attempt(ABC):
 
     def _to_script_request(self, request: Request) -> ScriptRequest:
         client, on_done = request.client, partial(self._run, self._on_script_done, request)
+        on_written = None
+        # Redis hides a script's writes from its NOLOOP client, except in the mode BCAST. Here the
+        # log index tells whose writes they are, so the script can't share its entry.
+        cache, level = client.cache, self._service.store.cluster_level.level
+        if (
+            cache
+            and cache.mode.no_loop
+            and not cache.mode.broadcasts
+            and level >= NOLOOP_SCRIPTS_LEVEL
+        ):
+            on_written = partial(self._skip_script_writes, cache)
         return ScriptRequest(
             request.enveloped_commands(),
             client.user,
@@ -195,8 +208,13 @@ class Attempt(ABC):
             client.name,
             steps=request.steps,
             touches=client.touches_keys,
+            runs_alone=on_written is not None,
+            on_written=on_written,
             began_s=client.service.clock.now_s(),
         )
+
+    def _skip_script_writes(self, cache: ClientCache, index: int) -> None:
+        self._service.feeds.tracking.skip_own_writes(cache, range(index, index + 1))
 
     def _on_script_done(self, request: Request, outcome: Outcome, last_index: int) -> None:
         request.client.record_write(last_index)

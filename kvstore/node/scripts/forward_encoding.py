@@ -68,13 +68,15 @@ TIMED_OUT: Final = "script outcome unknown: timed out waiting for the primary"
 BY_HASH: Final = {b"EVALSHA": b"EVAL", b"EVALSHA_RO": b"EVAL_RO"}
 WITH_CODE: Final = frozenset(BY_HASH.values())
 
-# The next four constants are optional markers in an encoded request.
+# The next five constants are optional markers in an encoded request.
 #
 # A client of the sending node runs MONITOR, so the primary must report the commands that the
 # scripts call.
 _WANTS_ARGV: Final = b"WORDS"
 # The client has set CLIENT NO-TOUCH.
 _NO_TOUCH: Final = b"NO-TOUCH"
+# The request needs a log entry of its own. A node of level 11 would ignore this marker.
+_ALONE: Final = b"ALONE"
 # Some clients of the sending node are waiting in a blocking command such as BLPOP.
 _BLOCKED: Final = b"BLOCKED"
 # Marks a pipeline of several scripts, commands or transactions, and gives the number of commands in
@@ -120,6 +122,7 @@ def encode_request(
     """
     markers = [_WANTS_ARGV] * origin.wants_argv
     markers += [_NO_TOUCH] * (not request.touches)
+    markers += [_ALONE] * request.runs_alone
     if len(request.steps) > 1:
         markers += [_BLOCKED] * origin.has_blocked_clients
         markers.append(_STEPS + b" ".join([b"%d" % count for count in request.steps]))
@@ -166,6 +169,7 @@ def decode_request(
         wants_argv=_WANTS_ARGV in markers,
         touches=_NO_TOUCH not in markers,
         has_blocked_clients=_BLOCKED in markers,
+        runs_alone=_ALONE in markers,
         began_s=began_s,
     )
     return request, {sha: code[0] if code else None for sha, *code in scripts}

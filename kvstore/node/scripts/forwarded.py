@@ -377,6 +377,8 @@ class ScriptForwarder(ApplyObserver):
         if isinstance(outcome, list):
             write_index = result.entry_index if result.has_written else 0
             self._observer.record_latency(request.began_s, len(outcome), write_index)
+            if write_index and request.on_written:
+                request.on_written(write_index)
         if result.calls:
             self._observer.feed_monitors(decode_monitored_calls(result.calls))
         finish = partial(request.on_done, outcome, result.entry_index)

@@ -341,7 +341,8 @@ class ScriptScheduler:
         """Dequeue the requests for the next batch (rule 9). The caller holds ``_changed``."""
         queue = self._queue
         requests = [queue.popleft()]
-        while queue and len(requests) < self._requests_max and not queue[0].watched:
+        count_max = 1 if requests[0].runs_alone else self._requests_max
+        while queue and len(requests) < count_max and not (queue[0].watched or queue[0].runs_alone):
             requests.append(queue.popleft())
         return requests
 
@@ -957,6 +958,8 @@ class ScriptScheduler:
                 count = len(batch.replies[number] or ())
                 write_index = pending.last_index if batch.writes[number] else 0
                 self._observer.record_latency(request.began_s, count, write_index)
+                if write_index and request.on_written:
+                    request.on_written(write_index)
             elif request.term and batch.writes[number]:
                 # Send no reply: the node that forwarded this request finds it in the log entry.
                 continue

@@ -67,6 +67,8 @@ class ScriptRequest:
         wants_argv: bool = False,
         touches: bool = True,
         has_blocked_clients: bool = False,
+        runs_alone: bool = False,
+        on_written: Callable[[int], None] | None = None,
     ) -> None:
         """Create a request to run ``commands`` in the script worker.
 
@@ -74,6 +76,9 @@ class ScriptRequest:
           default is one group.
         - ``touches`` says whether to update the keys' LRU/LFU data. It is False after CLIENT
           NO-TOUCH.
+        - ``runs_alone`` gives the request a batch, and so a log entry, of its own.
+        - ``on_written`` gets the index of the log entry with the request's writes, if it has any.
+          It is called at the client's node, before ``on_done``.
 
         The following are only for a request from another node (``kvstore/node/scripts/forwarded.py``):
 
@@ -105,6 +110,8 @@ class ScriptRequest:
         self.wants_argv = wants_argv
         self.touches = touches
         self.has_blocked_clients = has_blocked_clients
+        self.runs_alone = runs_alone
+        self.on_written = on_written
         self.began_s = began_s
         self.gate_timeout_s = GATE_TIMEOUT_S
         self.is_slow = False  # set once the request was preempted for running too long

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.errors import KVError
 from tests.cluster.request_paths.nodes import Listener, Nodes, fresh
-from tests.cluster.request_paths.paths import REQUEST_PATHS, BasicPath, OpenPath, Script
+from tests.cluster.request_paths.paths import REQUEST_PATHS, BasicPath, OpenPath
 from tests.support.processes.cluster import LineConnection
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
@@ -149,10 +149,7 @@ def test_client_tracking_invalidates_a_key_read_on_any_request_path(
 
 
 @pytest.mark.about_command("CLIENT TRACKING ON")
-def test_noloop_option_hides_a_clients_own_writes_unless_a_script_made_them(
-    nodes: Nodes, request_path: BasicPath
-) -> None:
-    """Redis also hides the writes of the client's scripts. docs/COMMANDS.md lists the difference."""
+def test_noloop_option_hides_a_clients_own_writes(nodes: Nodes, request_path: BasicPath) -> None:
     key, mark = fresh(), fresh("mark")
     with Listener(nodes, request_path.node_id) as listener:
         client_id = follow_invalidations(listener)
@@ -161,7 +158,7 @@ def test_noloop_option_hides_a_clients_own_writes_unless_a_script_made_them(
         request_path.write(key)
         nodes.ask("SET", mark, "1")
 
-        assert (key in str(listener.until(mark))) == isinstance(request_path, Script)
+        assert key not in str(listener.until(mark))
 
 
 # ---- What a connection can ask for ---------------------------------------------------------------

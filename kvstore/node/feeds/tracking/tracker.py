@@ -35,15 +35,19 @@ from kvstore.node.feeds.tracking.tracking_table import (
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.resp import encode_push
+from kvstore.store.commands import registry
 from kvstore.store.data.engine.dirty_rows import ModifiedKeys
 from kvstore.store.state.local.apply_observers import AppliedChanges, ApplyObserver
 from raft.node import RaftNode
 
 # Track or untrack at most this many keys at a time, and release the lock in between.
 KEYS_PER_LOCK_MAX: Final = 1000
-# The internal commands for eviction and expiry. They can share a log entry with a client's own
-# writes. Even a NOLOOP client must be told of the keys that they delete.
-_SYSTEM_DELETIONS: Final = frozenset((b"EVICT", b"PURGE"))
+# The internal commands for eviction and expiry, and the reads, which delete the expired keys that
+# they meet. They can share a log entry with a client's own writes. Even a NOLOOP client must be told
+# of the keys that they delete.
+_SYSTEM_DELETIONS: Final = frozenset(
+    (b"EVICT", b"PURGE", *(each.name.encode() for each in registry.TABLE if "read" in each.flags))
+)
 
 
 class TrackingClient(InvalidationReceiver, Protocol):
@@ -264,7 +268,7 @@ class Tracker(ApplyObserver):
                 self._invalidate_all_locked()
                 self._changed.update(dict.fromkeys(self._clients))
                 return
-            entry = NO_CLIENT if argv[0] in _SYSTEM_DELETIONS else index
+            entry = NO_CLIENT if argv[0].upper() in _SYSTEM_DELETIONS else index
             changed = self.table.invalidate_keys((key for _, key in touched.keys), entry)
             self._changed.update(changed)
 
