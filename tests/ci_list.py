@@ -223,6 +223,7 @@ BEFORE_A_RELEASE: Final = {
         kvstore/manager/test_members.py
         kvstore/manager/test_nodes_started_by_hand.py
         kvstore/manager/test_operations.py
+        kvstore/manager/test_key_restore.py
         kvstore/manager/test_point_in_time.py
         kvstore/manager/test_remote_cluster.py
         kvstore/manager/test_single_node.py

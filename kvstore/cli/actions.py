@@ -217,7 +217,15 @@ def _restore_online(operator: ClusterOperator, options: argparse.Namespace) -> N
     report, progress = print_line, progress_printer()
     directories = _source_directories(options) or operator.restore_places or [options.data_dir]
     if options.keys:
-        operator.restore_keys(options.keys, options.at, directories, report, progress)
+        operator.restore_keys(
+            options.keys,
+            options.at,
+            directories,
+            report,
+            progress,
+            database=options.db,
+            force=options.force,
+        )
     else:
         past = PointInTimeRestore(
             directories, options.at, report, progress, options.endpoints or ()

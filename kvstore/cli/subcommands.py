@@ -36,6 +36,12 @@ def _parse_seconds(text: str) -> float:
     raise argparse.ArgumentTypeError(f"expected seconds, more than 0, not {text!r}")
 
 
+def _parse_database(text: str) -> int | str:
+    if text != "all" and not text.isdecimal():
+        raise argparse.ArgumentTypeError(f"expected a database's number, or all, not {text!r}")
+    return text if text == "all" else int(text)
+
+
 def _parse_hosts(text: str) -> list[str]:
     """Parse a comma-separated list of host names and IP addresses for certificates.
 
@@ -87,6 +93,7 @@ FLAGS: Final[Mapping[str, Flag]] = {
     "--from-node": Flag("NAME|HOST:PORT"),
     "--at": Flag("TIME"),
     "--keys": Flag("PATTERN"),
+    "--db": Flag("NUMBER|all", _parse_database),
     "--hosts": Flag("HOST,...", _parse_hosts),
     **dict.fromkeys(("--learner", "--witness", "--json", "--wait", "--watch"), Flag()),
     **dict.fromkeys(("--force", "--dry-run", "--back", "--all", "--once"), Flag()),
@@ -293,12 +300,13 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
         {
             "--at": "Point-in-time recovery: 10:32, '2026-12-23 10:32:07' or '5m ago', in the time "
             "zone of this machine, exact to a quarter of a second. Later writes are left out.",
-            "--keys": "With --at: restore only these keys, in the running cluster. '*' means all.",
+            "--keys": "With --at: put back the matching keys that the running cluster lacks. '*' means all.",
+            "--db": "With --keys: the database. Needed if keys of several databases match.",
             "--to": "With --at: only write a backup of that time.",
             "--from": "With --at: the directories of the nodes and their backups, separated by "
             "commas, if they are not in --data-dir.",
             "--force": "Replace the cluster in --data-dir. Its data is kept in "
-            "DIR/before-restore-TIME.",
+            "DIR/before-restore-TIME. With --keys: also overwrite the keys that exist.",
             **_LAYOUT,
             **_LOCAL_OR_REMOTE,
         },

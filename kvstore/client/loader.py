@@ -35,7 +35,12 @@ from kvstore.client.jsonl_record_parser import parse_entry
 from kvstore.client.load_input import LoadError as LoadError
 from kvstore.client.load_input import open_input, read_lines
 from kvstore.client.terminal_output import escaped_line, safe_console, safe_printer
-from kvstore.client.value_to_commands import Request, requests_to_set, without_replacing
+from kvstore.client.value_to_commands import (
+    Request,
+    is_key_taken,
+    requests_to_set,
+    without_replacing,
+)
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
@@ -402,7 +407,7 @@ class _Guard:
                 for each in items
             ]
         )
-        taken = [at for at, each in enumerate(items) if each.keys and _is_taken(replies[at])]
+        taken = [at for at, each in enumerate(items) if each.keys and is_key_taken(replies[at])]
         digests = read_digests(client, [(items[at].key, items[at].content) for at in taken])
         for at, digest in zip(taken, digests, strict=True):
             item = items[at]
@@ -420,11 +425,6 @@ class _Guard:
                 replies[at] = None if _has_library(client, item) else BadRequestError(_EXISTS)
         self.is_repeating_batch = False
         return replies
-
-
-def _is_taken(reply: Reply) -> bool:
-    """Whether SET NX, or RESTORE without REPLACE, has found that its key exists."""
-    return reply is None or (isinstance(reply, KVError) and "already exists" in str(reply))
 
 
 def _load_new(library: _LoadItem) -> Request:

@@ -6,7 +6,8 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Final
 
-from kvstore.errors import TooLargeError
+from kvstore.errors import KVError, TooLargeError
+from kvstore.protocol.replies import Reply
 from kvstore.store.data.dump import DUMP_BYTES_MAX, encode_dump
 from kvstore.store.data.rdb.serialization import (
     HashValue,
@@ -41,6 +42,11 @@ def requests_to_set(key: bytes, content: RdbValue, expires_ms: int = 0) -> list[
 def without_replacing(request: Request) -> Request:
     """Change the first request of ``requests_to_set``, so that it leaves an existing key alone."""
     return (*request, "NX") if request[0] == "SET" else (*request[:4], "ABSTTL")
+
+
+def is_key_taken(reply: Reply) -> bool:
+    """Whether SET NX, or RESTORE without REPLACE, has found that its key exists."""
+    return reply is None or (isinstance(reply, KVError) and "already exists" in str(reply))
 
 
 def split_restore_payload(

@@ -1,31 +1,24 @@
 """Point-in-time recovery: ``kv-cluster restore --at``.
 
 ``kvstore/node/backups/point_in_time.py`` rebuilds the data as it was at the requested time. This module
-then either writes that data as a backup for a new cluster, or copies selected keys into a running
-cluster.
+then either writes that data as a backup for a new cluster, or gives it to
+``kvstore/manager/key_restore.py``, which copies selected keys into a running cluster.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-from kvstore.client import KVStoreClient
-from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S
-from kvstore.client.login import Login
-from kvstore.client.node_connection import expect_type
-from kvstore.client.value_to_commands import Request, requests_to_set
-from kvstore.errors import BadRequestError, KVError, TooLargeError
 from kvstore.manager.backups import check_may_replace
-from kvstore.manager.migration.redis_import import batch_by_size
 from kvstore.manager.recovery_queries import nodes_able_to_restore, reread_confirmed_history
 from kvstore.manager.status_table import format_duration
 from kvstore.manager.timestamps import format_time, local_datetime, parse_time, to_unix_ms
 from kvstore.node.backups.log_replay import transform_backup
+from kvstore.node.backups.mass_deletions import PAUSE_MS_MAX, Deletion
 from kvstore.node.backups.point_in_time import (
     BaseBackup,
     ClusterHistory,
@@ -37,23 +30,17 @@ from kvstore.node.backups.point_in_time import (
     last_backups,
 )
 from kvstore.node.persistence.state_schema import StateDbError
-from kvstore.protocol.glob_patterns import compile_glob
-from kvstore.protocol.replies import Reply
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
-from kvstore.store.data.dump import decode_dump
-from kvstore.store.data.engine.keyspace import Keyspace
-from kvstore.store.data.rdb.serialization import RdbValue, canonical_form
-from kvstore.store.data.rdb_value_conversion import export_value
 from kvstore.store.state.store import KeyValueStore
 from kvstore.text import manual_links
-from kvstore.text.progress_reports import ManagerError, Report, pluralize, silent
+from kvstore.text.progress_reports import ManagerError, Report, silent
 from raft.core.errors import NewerProgramNeededError
 from raft.storage.disk import sync_directory
 from raft.storage.wal_format import CorruptLogError, DataDirError
 
-SCAN_KEYS: Final = 1000
-EXPIRY_TOLERANCE_MS: Final = 1000  # expiries that differ by less count as equal
+DELETIONS_SHOWN: Final = 10
+MINOR_SHARE: Final = 0.1  # a deletion is minor if it has less than this share of the largest one
 
 
 class PointInTimeRestore:
@@ -117,7 +104,7 @@ class PointInTimeRestore:
 
     def write_backup(self, path: Path, report: Report) -> None:
         """Replay the log, and write the state as a backup. Raises ManagerError."""
-        replay = self._replay()
+        replay = self._replay(self._base)
         partial = path.with_name(f"{path.name}.partial")
         try:
             transform_backup(self._base.path, partial, replay)
@@ -128,29 +115,64 @@ class PointInTimeRestore:
             raise self._to_manager_error(error, replay) from error
         finally:
             partial.unlink(missing_ok=True)
-        if self._base.path and replay.last_large_deletion is None:
+        deletions = self._find_whole_deletions(replay, report)
+        if self._base.path and not deletions:
             report(
                 "There was no large deletion between the last backup and that moment. To look before "
                 f"that backup: --at '{format_time(self._base.unix_ms - 1)}'"
             )
-        _report_nearby_writes(replay, report)
+        _report_deletions(deletions, report)
+        _report_first_excluded(replay, report)
 
-    def load_store(self, report: Report) -> KeyValueStore:
-        """Replay the log into a store in memory. Raises ManagerError."""
-        replay = self._replay()
+    @contextmanager
+    def open_store(self, report: Report) -> Iterator[KeyValueStore]:
+        """Replay the log into a store in memory, whose clock stands at the requested time.
+
+        Raises ManagerError.
+        """
+        replay = self._replay(self._base)
         try:
             header, store = self._base.load()
             replay(header, store)
         except _ERRORS as error:
             raise self._to_manager_error(error, replay) from error
-        _report_nearby_writes(replay, report)
-        return store
+        _report_deletions(self._find_whole_deletions(replay, report), report)
+        _report_first_excluded(replay, report)
+        with store.viewed_at(self.unix_ms - store.cluster_level.clock_offset_ms):
+            yield store
 
-    def _replay(self) -> Replay:
+    def _find_whole_deletions(self, replay: Replay, report: Report) -> Sequence[Deletion]:
+        """Return the large deletions that ``replay`` has met, each from its very beginning.
+
+        The backup may have been made during a deletion. Then replay again from an earlier backup.
+        """
+        base, deletions = self._base, replay.large_deletions
+        while base.path and any(
+            each.first_ms - base.unix_ms <= PAUSE_MS_MAX and not each.is_flush for each in deletions
+        ):
+            earlier = self._replayed.base_backup_for_time(base.unix_ms - 1)
+            try:
+                if earlier is None:
+                    raise LogGapError("no earlier backup with its log is here")
+                replay = self._replay(earlier)
+                replay(*earlier.load())
+            except _ERRORS as error:
+                report(
+                    f"A deletion may have begun before the backup of {format_time(base.unix_ms)}. "
+                    f"That can't be checked: {error}."
+                )
+                break
+            base = earlier
+            deletions = [
+                each for each in replay.large_deletions if each.last_ms >= self._base.unix_ms
+            ]
+        return deletions
+
+    def _replay(self, base: BaseBackup) -> Replay:
         def on_progress(reached_ms: int) -> None:
             self._progress(f"the log is read up to {local_datetime(reached_ms):%Y-%m-%d %H:%M:%S}")
 
-        return Replay(self._replayed, self._base, self.unix_ms, on_progress)
+        return Replay(self._replayed, base, self.unix_ms, on_progress)
 
     def _to_manager_error(self, error: Exception, replay: Replay | None = None) -> ManagerError:
         if isinstance(error, CommitUnconfirmedError) and replay is not None:
@@ -258,137 +280,27 @@ def _describe_coverage(pasts: Iterable[ClusterHistory], unix_ms: int) -> str:
     return text
 
 
-def _report_nearby_writes(replay: Replay, report: Report) -> None:
-    """Report the writes around the restore point, so that the operator can check it."""
-    if (write := replay.last_large_deletion) is not None:
-        report(
-            f"Before it, {write.commands} deleted {write.keys:,} of {write.keys_before:,} keys. To go back to "
-            f"before that: --at '{format_time(write.unix_ms - 1)}'"
-        )
+def _report_first_excluded(replay: Replay, report: Report) -> None:
     if (write := replay.first_excluded_write) is not None:
         report(f"The first write after it was at {format_time(write.unix_ms)}: {write.commands}.")
 
 
-# ---- Single keys -----------------------------------------------------------------------------------
-
-
-def restore_matching_keys(
-    past: PointInTimeRestore,
-    pattern: str,
-    nodes: Sequence[Address],
-    login: Login,
-    report: Report,
-    progress: Report,
-) -> None:
-    """Restore the matching keys to their past values, through ordinary client writes.
-
-    Raises ManagerError, also if a key could not be set.
-    """
-    store = past.load_store(report)
-    done: Counter[str] = Counter()
-    refused: list[str] = []
-    addresses = [str(node) for node in nodes]
-    matches = compile_glob(pattern.encode())
-    cluster_ms = past.unix_ms - store.cluster_level.clock_offset_ms
-    try:
-        with (
-            KVStoreClient(addresses, timeout_s=LARGE_VALUE_TIMEOUT_S, login=login) as client,
-            store.viewed_at(cluster_ms),
-        ):
-            for keys in store.databases:
-                with client.in_database(keys.number) as its_client:
-                    names = (key for key in keys if matches(key) and keys.is_alive(key))
-                    for page in batch_by_size((key, keys.memory_usage(key)) for key in names):
-                        _restore_page(keys, page, its_client, done, refused)
-                        progress(f"{done['same'] + done['set']:,} keys are as they were")
-                    done["newer"] += _count_keys_created_since(keys, pattern, its_client)
-    except (KVError, OSError) as error:
-        raise ManagerError(
-            f"stopped after {pluralize(done['set'], 'key')}: {str(error).rstrip('.')}. To continue, run "
-            "the same command"
-        ) from error
-    if not (done.total() or refused):
-        raise ManagerError(f"no key matches {pattern!r}, neither then nor now")
-    report(
-        f"{done['set']:,} {'key' if done['set'] == 1 else 'keys'} put back; {done['same']:,} had not changed. Left as they are: "
-        f"{done['expired']:,} that have expired since, {done['newer']:,} that were not there then."
-    )
-    if refused:
-        raise ManagerError("not put back: " + "; ".join(refused))
-
-
-def _restore_page(
-    keys: Keyspace,
-    page: Sequence[bytes],
-    client: KVStoreClient,
-    done: Counter[str],
-    refused: list[str],
-) -> None:
-    """Set each key in ``page`` back to its past value and expiry, if either has changed.
-
-    ``keys`` is the database as it was at the time to restore. The outcomes are counted in ``done``,
-    and keys that the cluster rejects are added to ``refused``. Raises KVError.
-    """
-    asked = [(command, key) for key in page for command in ("DUMP", "PEXPIRETIME")]
-    replies = iter(client.execute_many(asked))
-    now_ms = to_unix_ms(datetime.now(UTC))
-    requests: list[Sequence[Request]] = []
-    for key, dump, expires_now_ms in zip(page, replies, replies, strict=True):
-        expires_at_ms = keys.expiry_ms(key)
-        expires_ms = 0 if expires_at_ms is None else expires_at_ms + keys.context.clock_offset_ms
-        if 0 < expires_ms <= now_ms:
-            done["expired"] += 1
-            continue
-        content = export_value(keys, keys.peek(key))
-        if _is_same_value(content, dump) and _is_same_expiry(expires_ms, expires_now_ms):
-            done["same"] += 1
-            continue
-        try:
-            requests.append(requests_to_set(key, content, expires_ms))
-        except BadRequestError as error:
-            refused.append(f"{key!r:.80}: {error}")
-    firsts = client.execute_many([first for first, *_ in requests])
-    for (first, *others), reply in zip(requests, firsts, strict=True):
-        for request in others:
-            if not isinstance(reply, KVError):
-                reply = client.execute_many([request])[0]
-        if isinstance(reply, BadRequestError):
-            refused.append(f"{first[1]!r:.80}: {reply}")
-        elif isinstance(reply, KVError):
-            raise reply
-        else:
-            done["set"] += 1
-
-
-def _is_same_value(content: RdbValue, dump: Reply) -> bool:
-    """Return whether ``dump``, a reply to DUMP, holds the value ``content``. Raises KVError."""
-    if isinstance(dump, KVError) and not isinstance(dump, TooLargeError):
-        raise dump
-    return isinstance(dump, bytes) and canonical_form(decode_dump(dump)) == canonical_form(content)
-
-
-def _is_same_expiry(expires_ms: int, now: Reply) -> bool:
-    """Return whether a key's current expiry is about equal to ``expires_ms`` (0: no expiry).
-
-    ``now`` is the reply to PEXPIRETIME for the key.
-    """
-    if not isinstance(now, int) or (now > 0) != (expires_ms > 0):
-        return False
-    return now < 0 or abs(now - expires_ms) < EXPIRY_TOLERANCE_MS
-
-
-def _count_keys_created_since(keys: Keyspace, pattern: str, client: KVStoreClient) -> int:
-    """Count the keys that match ``pattern`` and did not exist at the time to restore.
-
-    ``keys`` is the database as it was at that time.
-    """
-    newer: set[bytes] = set()  # a set, because SCAN may return a key twice
-    cursor: Reply = b"0"
-    while True:
-        found = client.execute(
-            "SCAN", expect_type(bytes, cursor), "MATCH", pattern, "COUNT", SCAN_KEYS
+def _report_deletions(deletions: Sequence[Deletion], report: Report) -> None:
+    """Report the latest of ``deletions``. Those that are far smaller than the largest come last."""
+    minor_keys = max((each.keys for each in deletions), default=0) * MINOR_SHARE
+    major = [each for each in deletions if each.keys >= minor_keys]
+    minor = [each for each in deletions if each.keys < minor_keys]
+    for each in (*major, *minor)[:DELETIONS_SHOWN]:
+        # Keys may be created while a deletion runs, so it can exceed what was there before.
+        text = f"{each.command} deleted {each.keys:,} of {max(each.keys, each.keys_before):,} keys"
+        if each.database:
+            text += f" in database {each.database}"
+        if each.prefix:
+            text += f", with the prefix {repr(each.prefix[:80])[1:]}"
+        if seconds := (each.last_ms - each.first_ms) // 1000:
+            text += f", over {format_duration(seconds)}"
+        report(
+            f"Before it, {text}. To go back to before that: --at '{format_time(each.first_ms - 1)}'"
         )
-        cursor, names = expect_type(list, found)
-        newer.update(key for key in expect_type(list, names) if not keys.is_alive(key))
-        if cursor == b"0":
-            return len(newer)
+    if len(deletions) > DELETIONS_SHOWN:
+        report(f"Not listed: {len(deletions) - DELETIONS_SHOWN:,} earlier or smaller deletions.")

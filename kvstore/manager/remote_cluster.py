@@ -13,11 +13,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from kvstore.client import KVStoreClient
+from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S
 from kvstore.health.cluster_checks import ClusterStatus, able_voters, outage
 from kvstore.health.codes import Code
 from kvstore.health.dependencies import LUA, OK
-from kvstore.manager import acl_users, backups, import_export, point_in_time
+from kvstore.manager import acl_users, backups, import_export
 from kvstore.manager.deadline import Deadline
+from kvstore.manager.key_restore import DatabaseChoice, KeyRestore
 from kvstore.manager.local_node_registry import LocalNode
 from kvstore.manager.migration import migrate
 from kvstore.manager.migration.source_cluster import SourceCluster
@@ -434,13 +437,24 @@ class ClusterOperator:
         places: Sequence[Path] = (),
         report: Report = print,
         progress: Report = silent,
+        *,
+        database: DatabaseChoice = None,
+        force: bool = False,
     ) -> None:
-        """Restore the matching keys to their values at time ``at``."""
+        """Restore the matching keys of time ``at`` that are missing, or with ``force`` all."""
         nodes = [row.address for row in self.require_primary().live_data_nodes]
         past = PointInTimeRestore(
             places or self.restore_places, at, report, progress, self._endpoints
         )
-        point_in_time.restore_matching_keys(past, pattern, nodes, current_login(), report, progress)
+        with (
+            past.open_store(report) as store,
+            KVStoreClient(
+                [str(node) for node in nodes],
+                timeout_s=LARGE_VALUE_TIMEOUT_S,
+                login=current_login(),
+            ) as client,
+        ):
+            KeyRestore(client, report, progress, force=force).run(store, pattern, database)
 
     def import_from_redis(
         self, source: str, report: Report = print, *, force: bool = False

@@ -74,6 +74,7 @@ SHARED: Final = (
         "kvstore.system.background_process",
     ),  # for backups
     *(
+        "kvstore.node.backups.mass_deletions",
         "kvstore.node.backups.point_in_time",
         "kvstore.store.state.store",
         "kvstore.store.data.engine.keyspace",

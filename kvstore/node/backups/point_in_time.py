@@ -11,12 +11,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvstore.node.backups.log_replay import apply_entry
+from kvstore.node.backups.mass_deletions import Deletion, DeletionFinder
 from kvstore.node.persistence.snapshots import (
     load_state_from_db_file,
     read_backup_header,
@@ -41,11 +42,6 @@ from raft.storage.log_archive import (
 )
 from raft.storage.wal_format import IDENTITY_NAME, DataDirError, decode_identity
 
-# A point-in-time restore reports the most recent mass deletion. A write counts as one if it deleted
-# at least _LARGE_SHARE of all keys, and at least _LARGE_KEYS keys. A FLUSHDB or FLUSHALL that left
-# no key at all counts too.
-_LARGE_SHARE: Final = 0.1
-_LARGE_KEYS: Final = 10
 MANUAL_BACKUPS_SHOWN: Final = 3
 _SCHEDULED: Final = "kv-*.backup"
 # The name prefix for backups of a cluster whose backups have all been empty so far. It sorts before
@@ -93,8 +89,6 @@ class WriteSummary(NamedTuple):
 
     unix_ms: int
     commands: str
-    keys: int = 0  # how many keys the write deleted
-    keys_before: int = 0
 
 
 class ClusterHistory(NamedTuple):
@@ -179,8 +173,7 @@ class Replay:
         """``progress`` is called after each log segment, with the Unix time reached so far."""
         self._history, self._base, self._unix_ms = history, base, unix_ms
         self._progress = progress
-        # The last write before the target time that deleted a large share of the keys.
-        self.last_large_deletion: WriteSummary | None = None
+        self.large_deletions: Sequence[Deletion] = ()  # among the replayed writes, latest first
         self.first_excluded_write: WriteSummary | None = None
         # All writes up to this Unix time are known to be committed. It rises during the replay, and
         # starts at 0.
@@ -194,6 +187,12 @@ class Replay:
 
         Raises LogGapError, ValueError, NewerProgramNeededError or OSError.
         """
+        with closing(DeletionFinder(store)) as finder:
+            header = self._apply_log(header, store)
+        self.large_deletions = finder.list_large_deletions()
+        return header
+
+    def _apply_log(self, header: StateHeader, store: KeyValueStore) -> StateHeader:
         for segment_range in ranges_after(self._history.logs, self._base.applied_index):
             entries = read_range(segment_range)
             for at, entry in enumerate(entries):
@@ -207,11 +206,7 @@ class Replay:
                     return header
                 if store.applied_index >= self._history.committed_index:
                     self._record_first_uncertain(joined, entry_ms)
-                keys_before = len(store)
                 header = apply_entry(header, store, entry)
-                gone = keys_before - len(store)
-                if gone >= _LARGE_KEYS or gone == keys_before > 0:
-                    self._record_mass_deletion(joined, entry_ms, gone, keys_before)
             self._progress(entry_ms)
         if store.applied_index < self._history.logs[0].last[1]:
             raise LogGapError("a part of the log before that moment is missing")
@@ -265,13 +260,6 @@ class Replay:
                 self.first_excluded_write = WriteSummary(_entry_unix_ms(joined, store), commands)
                 return
             chunks.apply([entry], lambda _: [None], with_timestamp)
-
-    def _record_mass_deletion(
-        self, entry: Entry, entry_ms: int, gone: int, keys_before: int
-    ) -> None:
-        commands = _client_command_names(entry) if gone >= _LARGE_SHARE * keys_before else ""
-        if commands and (gone >= _LARGE_KEYS or "FLUSH" in commands):
-            self.last_large_deletion = WriteSummary(entry_ms, commands, gone, keys_before)
 
 
 def _last_unix_ms(store: KeyValueStore) -> int:

@@ -108,6 +108,8 @@ def test_top_level_help_fits_on_one_screen(capsys) -> None:
         ("restore a --from b", "unexpected argument 'a'"),
         ("restore", "restore needs FILE, or --at TIME"),
         ("restore f --at 1:00", "either FILE or --at TIME"),
+        ("restore f --db 1", "--db goes with --keys"),
+        ("restore --at 1:00 --keys k --db -1", "expected a database's number"),
         ("restore f --endpoints h:1", "--endpoints goes with --keys or --to"),
         ("add n --learner --witness", "not allowed with"),
         ("completion csh", "only for bash, zsh, fish"),

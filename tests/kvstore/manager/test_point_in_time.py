@@ -22,7 +22,7 @@ from kvstore.manager.timestamps import format_time
 from kvstore.node.persistence.snapshots import load_state_from_db_file
 from kvstore.text.progress_reports import ManagerError, silent
 from tests.kvstore.node.backups.test_point_in_time import write_backup
-from tests.support.member_directories import AHEAD_MS, entries, second, write_member
+from tests.support.member_directories import AHEAD_MS, command, entries, second, write_member
 from tests.support.processes.cluster import STEADY_TIMERS, Cluster
 
 KEYS: Final = 3000
@@ -116,6 +116,26 @@ def test_point_in_time_restore_writes_a_backup_file_without_a_running_cluster(
         f"{path} holds 1 key, the state after entry 20.",
     ]
     assert load_state_from_db_file(path)[1].keys.get(b"k") == b"20"
+
+
+def test_suggested_time_precedes_a_deletion_during_which_a_backup_was_made(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    names = [f"s:{n}" for n in range(60)]
+    lines = [f"MSET {' v '.join(names)} v"]
+    lines += (f"UNLINK {' '.join(names[at : at + 20])}" for at in (0, 20, 40))
+    log = [*entries(1, 3), *(command(i, line, i) for i, line in enumerate(lines, start=4))]
+    for name in "ab":
+        write_member(tmp_path, name, log)
+    for at, name in ((5, "kv-5-c.backup"), (9, "look.kv")):
+        capsys.readouterr()
+        where = "--from", tmp_path, "--to", tmp_path / name
+        assert restore("--at", format_time(second(at)), *where) == 0
+
+    assert (
+        "UNLINK deleted 60 of 60 keys, with the prefix 's:', over 2s. To go back to before that: "
+        f"--at '{format_time(second(5) - 1)}'"
+    ) in capsys.readouterr().out
 
 
 def test_point_in_time_restore_searches_only_the_clusters_own_directories(
@@ -309,22 +329,25 @@ def test_point_in_time_restore_puts_selected_keys_back_into_a_running_cluster(
     cluster, at, _ = accident
     output: list[str] = []
     with cluster.client() as client:
-        cluster.manager.restore_keys("user:*", at, report=output.append)
+        with pytest.raises(ManagerError, match=r"6,002 in database 0, 1 in database 3.*--db"):
+            cluster.manager.restore_keys("user:*", at, report=silent)
+        assert client.execute("DBSIZE") == client.execute("EXISTS", "user:1", "user:new", "last")
+        cluster.manager.restore_keys("user:*", at, report=output.append, database=0)
+        assert client.get("user:1") == "since"
+        cluster.manager.restore_keys("user:*", at, report=output.append, database="all", force=True)
         check(client)
         assert client.get("other") is None
         assert client.get("user:new") == "since"
-        cluster.manager.restore_keys("user:*", at, report=output.append)
-        client.execute("DEL", "user:h")
-        cluster.manager.restore_keys("user:h", at, report=output.append)
 
-    summary = [line for line in output if "put back" in line]
-    rest = "Left as they are: 0 that have expired since, 1 that were not there then."
-    assert summary == [
-        f"6,003 keys put back; 0 had not changed. {rest}",
-        f"0 keys put back; 6,003 had not changed. {rest}",
-        f"1 key put back; 0 had not changed. {rest.replace('1 that', '0 that')}",
+    assert [line for line in output if not line.startswith("The ")] == [
+        "Writing 6,001 keys to database 0. Skipping 1 that exist, and 0 that have expired since. "
+        "To give existing keys their old values too, add --force.",
+        "6,001 keys put back.",
+        "Writing 2 keys to databases 0, 3. Skipping 6,001 that have not changed, and 0 that have "
+        "expired since.",
+        "2 keys put back.",
     ]
-    with pytest.raises(ManagerError, match="no key matches 'usr:"):
+    with pytest.raises(ManagerError, match="no key matched 'usr:"):
         cluster.manager.restore_keys("usr:*", at, report=silent)
 
 

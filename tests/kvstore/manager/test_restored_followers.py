@@ -89,7 +89,7 @@ def test_change_feeds_and_redis_replicas_resynchronize_after_a_restore(
             tmp_path / "now", output.append
         )
         [timestamp] = re.findall("--at '(.*)'", "\n".join(output))
-        cluster.manager.restore_keys("*", timestamp, report=silent)
+        cluster.manager.restore_keys("*", timestamp, report=silent, database="all")
         assert known_to(kv, changes) == kinds
         check_replica()
 

@@ -10,6 +10,7 @@ from typing import Final
 import pytest
 
 from kvstore.node.backups.log_replay import transform_backup
+from kvstore.node.backups.mass_deletions import Deletion
 from kvstore.node.backups.point_in_time import (
     BaseBackup,
     ClusterHistory,
@@ -260,7 +261,7 @@ def test_point_in_time_restore_reports_whether_it_includes_a_flushall(
     after = Replay(*found(tmp_path, second(5)))
     after(*after._base.load())
 
-    assert before.last_large_deletion is None
-    assert before.first_excluded_write == (second(5), "FLUSHALL", 0, 0)
-    assert after.last_large_deletion == (second(5), "FLUSHALL", count, count)
-    assert after.first_excluded_write == (second(7), "SET", 0, 0)
+    assert before.large_deletions == []
+    assert before.first_excluded_write == (second(5), "FLUSHALL")
+    assert after.large_deletions == [Deletion(second(5), second(5), "FLUSHALL", count, count, None)]
+    assert after.first_excluded_write == (second(7), "SET")

@@ -124,7 +124,11 @@ class StatusMonitor:
         ]
         at = datetime.fromtimestamp(EPOCH_S + moment_s, UTC).isoformat(timespec="milliseconds")
         directories = ",".join(str(path) for path in sources if path.exists())
-        result = cluster.run_tool("restore", "--at", at, "--keys", CLOCK_KEY, "--from", directories)
+        flags = "--at", at, "--keys", CLOCK_KEY, "--force", "--from", directories
+        result = cluster.run_tool("restore", *flags)
+        existed = any(ended_s < moment_s - 0.5 for _, ended_s in self._clock_values)
+        if not existed and "no key matched" in result.output:
+            return
         if result.status:
             # The nodes may have deleted that part of the log only a moment ago.
             if poll_until(
@@ -145,9 +149,7 @@ class StatusMonitor:
             for began_s, ended_s in self._clock_values
             if ended_s < moment_s - 0.5 and began_s not in restored
         ]
-        # The restore leaves a key unchanged if the key did not exist at that moment.
-        existed = any(ended_s < moment_s - 0.5 for _, ended_s in self._clock_values)
-        late = [began_s for began_s in restored if existed and began_s > moment_s + 0.5]
+        late = [began_s for began_s in restored if began_s > moment_s + 0.5]
         if lost or late:
             text = f"the restore of {moment_s:.3f} s lacks the writes of {lost[:3]}"
             history.fail("durability", f"{text}, and has those of {late[:3]}")

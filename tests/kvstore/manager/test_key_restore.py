@@ -1,0 +1,136 @@
+"""Copying the keys of a past state into a running node."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterator
+from typing import Final
+
+import pytest
+
+from kvstore.client import KVStoreClient, value_to_commands
+from kvstore.manager.key_restore import DatabaseChoice, KeyRestore
+from kvstore.store.state.store import KeyValueStore
+from kvstore.text.progress_reports import ManagerError, silent
+from kvstore.version import PROGRAM
+from tests.support.processes.cluster import STEADY_TIMERS, Cluster
+from tests.support.states import write
+
+pytestmark = pytest.mark.cluster
+
+ELEMENTS: Final = [b"%d" % n for n in range(500)]
+LONG_LIST: Final = b"RPUSH long " + b" ".join(ELEMENTS)
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(*STEADY_TIMERS) as started:
+        yield started
+
+
+@pytest.fixture
+def client(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[KVStoreClient]:
+    """Yield a client of an empty cluster. LONG_LIST takes several requests."""
+    monkeypatch.setattr(value_to_commands, "_CHUNK_BYTES", 1000)
+    with cluster.client() as connected:
+        connected.flushall()
+        yield connected
+
+
+def restore(
+    client: KVStoreClient,
+    *lines: bytes,
+    pattern: str = "*",
+    database: DatabaseChoice = None,
+    force: bool = False,
+    after_count: Callable[[], object] = lambda: None,
+) -> list[str]:
+    """Restore from the state that ``lines`` made a minute ago, and return the output."""
+    past, then_ms = KeyValueStore(), int(time.time() - 60) * 1000
+    for line in (b"LEVEL %d test" % PROGRAM.level, *lines):
+        write(past, *line.split(), stamp_ms=then_ms)
+    output: list[str] = []
+
+    def report(text: str) -> None:
+        output.append(text)
+        if text.startswith("Writing"):
+            after_count()
+
+    with past.viewed_at(then_ms):
+        KeyRestore(client, report, silent, force=force).run(past, pattern, database)
+    return output
+
+
+def test_keys_that_a_client_creates_after_the_count_are_kept(client: KVStoreClient) -> None:
+    output = restore(
+        client,
+        *(b"MSET string old lost old", b"HSET hash a 1", LONG_LIST),
+        after_count=lambda: client.execute("MSET", "string", "new", "hash", "new", "long", "new"),
+    )
+
+    assert client.execute("MGET", "string", "hash", "long", "lost") == [*[b"new"] * 3, b"old"]
+    assert client.execute("DBSIZE") == 4
+    assert output[0].startswith("Writing 4 keys to database 0. Skipping 0 ")
+    assert output[1].startswith("1 key put back. Skipped 3 more")
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_keys_keep_their_expiry_and_expired_ones_are_skipped(
+    client: KVStoreClient, force: bool
+) -> None:
+    client.execute("SET", "reused", "new")
+    lines = b"SET gone v EX 30", b"SET reused v EX 30", b"SET k v EX 1060", LONG_LIST
+
+    output = restore(client, *lines, b"EXPIRE long 1060", force=force)
+
+    assert "2 that have expired since" in output[0]
+    assert client.execute("MGET", "gone", "reused", "k") == [None, b"new", b"v"]
+    assert all(900 < (client.ttl(key) or 0) <= 1000 for key in ("k", "long"))
+
+
+def test_force_replaces_a_large_collection(client: KVStoreClient) -> None:
+    client.execute("SET", "long", "new", "EX", 100)
+
+    restore(client, LONG_LIST, force=True)
+
+    assert client.execute("LRANGE", "long", 0, -1) == ELEMENTS
+    assert client.execute_many([("TTL", "long"), ("DBSIZE",)]) == [-1, 1]
+
+
+def test_interrupted_restore_leaves_no_part_of_a_collection(
+    client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(key: bytes, chunk: object) -> value_to_commands.Request:
+        return "SADD", key, "has the wrong type"
+
+    with monkeypatch.context() as patch:
+        patch.setattr(value_to_commands, "_request_to_add", fail)
+        with pytest.raises(ManagerError, match="long"):
+            restore(client, LONG_LIST)
+    assert client.execute("DBSIZE") == 0
+
+    restore(client, LONG_LIST)
+
+    assert client.execute("LRANGE", "long", 0, -1) == ELEMENTS
+
+
+def test_only_the_chosen_database_is_written(client: KVStoreClient) -> None:
+    lines = b"SET k 0", b"IN 3 MSET k 3 only 3"
+    with pytest.raises(ManagerError, match="1 in database 0, 2 in database 3"):
+        restore(client, *lines)
+    with pytest.raises(ManagerError, match="no key of database 5"):
+        restore(client, *lines, database=5)
+
+    restore(client, *lines, pattern="only")
+    restore(client, *lines, pattern="k", database=3)
+
+    assert client.execute("DBSIZE") == 0
+    with client.in_database(3) as third:
+        assert third.execute("MGET", "k", "only") == [b"3", b"3"]
+
+
+def test_pattern_may_be_binary(client: KVStoreClient) -> None:
+    restore(client, b"MSET \xff\x00a 1 \xfe\x00a 2", pattern=os.fsdecode(b"\xff*"))
+
+    assert client.execute("KEYS", "*") == [b"\xff\x00a"]
