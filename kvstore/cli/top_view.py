@@ -233,7 +233,7 @@ class _Lists:
         ]
         return self._table(("<clients", "<user", "connections"), rows)
 
-    def slow_log(self) -> Table | None:
+    def slow_log(self) -> RenderableType | None:
         rows = [
             (
                 " ".join(each["args"]),
@@ -243,7 +243,15 @@ class _Lists:
             )
             for each in self._report["slow_log"] or ()
         ]
-        return self._table(("<slow log, longest of the last hour", "took", "when", "<client"), rows)
+        titles = "<slow log, longest of the last hour", "took", "when", "<client"
+        table = self._table(titles, rows)
+        for each in (self._report["slow_log"] or [])[: self._rows_max]:
+            name, *args = each["args"]
+            # Arguments that are hidden from the user leave at most a key, which is not the SHA-1.
+            if table and name.upper().startswith("EVALSHA") and len(args) > 1:
+                hint = f"To read the script: SCRIPT SHOW {escaped_line(args[0])}"
+                return Group(table, _text(hint, "dim"))
+        return table
 
     def hot_keys(self) -> Table | None:
         rows = [

@@ -58,8 +58,13 @@ class ConnectionState:
 
     @property
     def shared_settings(self) -> tuple[bytes, ...]:
-        """``settings`` without CLIENT SETINFO, which a node does not keep."""
+        """``settings`` without CLIENT SETINFO, which changes no reply to another command."""
         return (*self._list_settings(self._shared_others),)
+
+    @property
+    def library_settings(self) -> list[bytes]:
+        """The CLIENT SETINFO requests among ``settings``."""
+        return [self._others[key] for key in _LIBRARY_INFO if key in self._others]
 
     def _list_settings(self, others: dict[tuple[bytes, ...], bytes]) -> list[bytes]:
         return [_RESET] * self._was_reset + self.logins + [*others.values()]

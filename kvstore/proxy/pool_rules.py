@@ -46,7 +46,7 @@ _SETTINGS: Final = parse_names("AUTH HELLO SELECT")
 _CLIENT_SETTINGS: Final = parse_names("no-evict no-touch")
 # The subcommands of CLIENT that leave no state on the connection. MAINT_NOTIFICATIONS, which
 # redis-py sends on each connection, is among them because the node refuses it. SETINFO is among
-# them because the node keeps nothing of it.
+# them because it only labels the connection.
 _STATELESS_CLIENT_SUBCOMMANDS: Final = parse_names("getname list maint_notifications setinfo")
 # These commands leave state on the connection only for a while. The connection can be shared again
 # once the transaction or WATCH has ended.

@@ -111,6 +111,8 @@ class PooledUpstream(Upstream):
         # scripts.
         self._is_checked = True
         self._knows_writes = True
+        # False if the connection was borrowed, and so may have another client's CLIENT SETINFO.
+        self._knows_library = True
         # The member id of a node that was known to have all of this client's scripts, and the time
         # at which that was known.
         self._scripts_seen = b"", -math.inf
@@ -273,14 +275,16 @@ class PooledUpstream(Upstream):
         needs_admission = not (self._is_checked or session.is_logged_in or self._is_logging_in)
         needs_scripts = not (self._is_checked or self._predicted or self._has_scripts())
         needs_writes = self._may_wait_for_replicas and not (self._knows_writes or self._predicted)
+        has_left_pool = self._keep_reason is not None and self._holder_in is None
+        needs_library = has_left_pool and not (self._knows_library or session.state.transaction)
         self._is_checked = self._predicted is None
         # WAIT must also cover the client's writes on other connections. The proxy normally reports
         # those writes to the node with the command ONCE FROM. But inside MULTI, the node would only
         # queue that command. In that case reconnect, because the handshake reports the writes too.
         if needs_writes and session.state.transaction:
             self._disconnect()
-        elif needs_admission or needs_scripts or needs_writes or session.in_flight:
-            needs = needs_admission, needs_scripts, needs_writes
+        elif needs_admission or needs_scripts or needs_writes or needs_library or session.in_flight:
+            needs = needs_admission, needs_scripts, needs_writes, needs_library
             self._prepare_open_socket(partial(self._introduce_client, *needs))
 
     @property
@@ -301,7 +305,7 @@ class PooledUpstream(Upstream):
         return member_id == self._scripts_seen[0] and self._opened_s <= self._scripts_seen[1]
 
     async def _introduce_client(
-        self, needs_admission: bool, needs_scripts: bool, needs_writes: bool
+        self, needs_admission: bool, needs_scripts: bool, needs_writes: bool, needs_library: bool
     ) -> None:
         """Prepare a borrowed connection for this client.
 
@@ -309,6 +313,7 @@ class PooledUpstream(Upstream):
           connection was opened.
         - ``needs_scripts``: load the client's scripts.
         - ``needs_writes``: tell the node of the client's earlier writes, so that WAIT covers them.
+        - ``needs_library``: repeat the CLIENT SETINFO of a client that keeps this connection.
 
         Then retry the requests that were in flight at a failed node, if there are any. If this
         raises a LinkError, the client opens a connection of its own.
@@ -328,6 +333,10 @@ class PooledUpstream(Upstream):
         if needs_writes:
             await self._require(pack(b"ONCE", b"FROM", session.writer_token), deadline)
             self._knows_writes = True
+        if needs_library:
+            for request in session.state.library_settings:
+                await self._require(request, deadline)
+            self._knows_library = True
         if session.in_flight:
             await self._resume_batch(deadline)
 
@@ -527,6 +536,7 @@ class PooledUpstream(Upstream):
         self._dialed_s = now_s()
         await super()._handshake(outage, deadline)
         self._is_checked, self._knows_writes, self._is_spoiled = True, True, False
+        self._knows_library = True
 
     async def _say_hello(
         self, outage: Outage, deadline: Deadline, settings: Sequence[bytes]
@@ -556,6 +566,7 @@ class PooledUpstream(Upstream):
         if group is not self._find_own_group():
             self._predicted = session.queued[0]
         self._is_checked, self._knows_writes = False, not session.writer_token
+        self._knows_library = not session.state.library_settings
         if session.in_flight:
             self._check_connection()
         elif session.queued or not session.is_logged_in:

@@ -25,7 +25,7 @@ import logging
 import os
 import threading
 import time
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
@@ -154,6 +154,10 @@ class DenialRecord:
     count: int
     # An entry counts repeats of the same denial. This is the monotonic time of the first one.
     began_s: float
+    # The Unix time of the first one, which is also the entry's id. A counter would repeat across
+    # nodes and restarts.
+    created_us: int
+    updated_s: float  # the monotonic time of the last one
 
 
 @dataclass
@@ -331,6 +335,7 @@ class AccessControl:
         # file.
         self.node_hashes: tuple[str, ...] = self._requirepass_hashes
         self.denials: deque[DenialRecord] = deque(maxlen=DENIALS_MAX)  # the newest last
+        self.denial_counts: Counter[str] = Counter()  # by reason, for INFO
         # Held while ``client.user`` is set, so that a client that is logging in can't miss an ACL
         # change.
         self._lock = threading.Lock()
@@ -592,11 +597,13 @@ class AccessControl:
             self._machine.clock.now_s(),
             "toplevel" if client.queue is None else "multi",
         )
+        self.denial_counts[reason] += 1
         for record in self.denials.copy():  # copy, because other threads may append
             known = record.reason, record.context, record.object, record.user
             if known == (reason, context, what, user) and now_s - record.began_s < DENIAL_REPEATS_S:
-                record.count += 1
+                record.count, record.updated_s = record.count + 1, now_s
                 return False
-        record = DenialRecord(reason, context, what, user, client.describe(), 1, now_s)
+        times = now_s, int(1e6 * time.time()), now_s
+        record = DenialRecord(reason, context, what, user, client.describe(), 1, *times)
         self.denials.append(record)
         return True

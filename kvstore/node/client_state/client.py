@@ -123,6 +123,7 @@ class Client:
         self.wire_protocol: ClientProtocol | None = None
         self.may_half_close = False  # whether a blocking pop may be answered after the client's EOF
         self.name = b""
+        self.library_name = self.library_version = ""  # set by CLIENT SETINFO
         self.protocol = 2  # the version of RESP
         self.is_cluster_aware = False  # set once the client has sent CLUSTER
         self.is_probing = False  # set once the client has sent ONCE PROBE, which needs no login
@@ -488,12 +489,14 @@ class Client:
             f"name={self.name.decode()} age={int(now_s - self.began_s)} "
             f"idle={int(now_s - self.last_request.at_s)} flags={flags or 'N'} db={self.database} "
             f"sub={channels} psub={patterns} ssub={shard_channels} "
-            f"multi={-1 if queue is None else len(queue.commands)} qbuf={received_bytes} qbuf-free=0 "
+            f"multi={-1 if queue is None else len(queue.commands)} "
+            f"watch={len(self.watched.versions)} qbuf={received_bytes} qbuf-free=0 "
             f"argv-mem={sum(map(len, request))} multi-mem={queued_bytes} rbs=0 rbp=0 obl=0 "
             f"oll={pushes} omem={pushes_bytes} tot-mem={received_bytes + queued_bytes + pushes_bytes} "
             f"events={'rw' if pushes else 'r'} cmd={self.last_request.command.lower() or 'NULL'} "
             f"user={'' if self.user is None else self.user.name} "
-            f"redir={cache.mode.redirect if cache else -1} resp={self.protocol}"
+            f"redir={cache.mode.redirect if cache else -1} resp={self.protocol} "
+            f"lib-name={self.library_name} lib-ver={self.library_version}"
         )
 
 

@@ -53,7 +53,7 @@ from kvstore.node.scripts import lua_sandbox
 from kvstore.node.scripts.call_observer import CallRecorder
 from kvstore.node.scripts.lua_sandbox import RegisteredFunction
 from kvstore.node.scripts.preadmitted_commands import preadmitted_commands
-from kvstore.node.scripts.script_request import SCRIPT_BATCH_S
+from kvstore.node.scripts.script_request import SCRIPT_BATCH_S, NoScriptError
 from kvstore.node.scripts.worker_protocol import ScriptBatchHeader
 from kvstore.node.scripts.worker_store_cache import (
     DELETIONS_PER_REPORT,
@@ -125,12 +125,6 @@ _ACROSS_DATABASES: Final = frozenset(("COPY", "MOVE", "SWAPDB"))
 # writes would fail.
 _MOVES: Final = frozenset(("LMOVE", "RPOPLPUSH"))
 _DELETIONS: Final = frozenset(("DEL", "UNLINK"))
-
-
-class NoScriptError(BadRequestError):
-    """EVALSHA names a script that this node does not know. Clients then send the script."""
-
-    resp_code = "NOSCRIPT"
 
 
 class StepRefusedError(Exception):

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from itertools import accumulate, pairwise
 from typing import Final
 
-from kvstore.errors import KVError
+from kvstore.errors import BadRequestError, KVError
 from kvstore.node.access.users import NO_PERMISSIONS_USER, User
 from kvstore.protocol.batch_tag import PRECEDES_WRITE
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
@@ -29,6 +29,12 @@ SCRIPT_BATCH_S: Final = GATE_TIMEOUT_S
 # request's log entry (0 if there is none).
 Outcome = Sequence[Reply] | None | KVError | RaftError
 OnDone = Callable[[Outcome, int], None]
+
+
+class NoScriptError(BadRequestError):
+    """The script with this SHA-1 is unknown. After EVALSHA, clients then send its code."""
+
+    resp_code = "NOSCRIPT"
 
 
 class StepFailedError(KVError):

@@ -13,12 +13,13 @@ from __future__ import annotations
 import logging
 import os
 import secrets
-from collections.abc import Callable, Collection, Mapping, Sequence
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import chain
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from pathlib import Path
 from typing import Final
 
@@ -48,7 +49,7 @@ from kvstore.protocol.arguments import (
     wrong_arity,
 )
 from kvstore.protocol.command_spec import CommandSpec
-from kvstore.protocol.replies import OK, Argv, Reply, SetReply
+from kvstore.protocol.replies import OK, Argv, Double, Reply, SetReply
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.store.commands import registry
 from kvstore.store.state.entry_payload import decode_argvs, encode_argvs
@@ -378,24 +379,20 @@ def _dry_run(client: Client, argv: Argv) -> Reply:
     return f"This user has no permissions to access the '{denial.object}' {denial.reason}".encode()
 
 
-def _local_denials(service: Service, args: Argv) -> Sequence[bytes]:
-    """Return the newest entries of this node's ACL LOG, encoded. ``args[0]`` says how many."""
+def _local_denials(service: Service, args: Argv) -> Iterator[bytes]:
+    """Yield the newest entries of this node's ACL LOG, encoded. ``args[0]`` says how many.
+
+    The Unix times are added only if ``args[1]`` asks for them. A node of level 11 can't read them.
+    """
     now_s = service.clock.now_s()
-    newest = list(service.access.denials)[::-1][: int(args[0])]
-    return [
-        encode_argvs(
-            round(1000 * (now_s - record.began_s)),
-            [
-                [
-                    b"%d" % record.count,
-                    *(record.reason.encode(), record.context.encode(), record.object.encode()),
-                    record.user.encode("utf-8", "replace"),
-                    record.client.encode("utf-8", "replace"),
-                ]
-            ],
-        )
-        for record in newest
-    ]
+    newest = sorted(service.access.denials.copy(), key=attrgetter("updated_s"))[::-1]
+    for record in newest[: int(args[0])]:
+        texts = record.reason, record.context, record.object, record.user, record.client
+        fields = [b"%d" % record.count, *(each.encode("utf-8", "replace") for each in texts)]
+        if args[1:]:
+            updated_us = record.created_us + round(1e6 * (record.updated_s - record.began_s))
+            fields += b"%d" % record.created_us, b"%d" % updated_us
+        yield encode_argvs(round(1000 * (now_s - record.updated_s)), [fields])
 
 
 def _reset_local_denials(service: Service, args: Argv) -> Sequence[bytes]:
@@ -416,20 +413,29 @@ def _acl_log(client: Client, argv: Argv) -> Reply:
             ask(_RESET_DENIALS_QUERY)
             return OK
         count = max(0, parse_int(argv[2]))
-    found = chain.from_iterable(ask(_DENIALS_QUERY, b"%d" % count).found)
+    found = chain.from_iterable(ask(_DENIALS_QUERY, b"%d" % count, b"TIMES").found)
     newest = sorted(map(decode_argvs, found), key=itemgetter(0))[:count]
-    return [
-        {
-            b"count": int(times),
-            b"reason": reason,
-            b"context": context,
-            b"object": what,
-            b"username": user,
-            b"age-seconds": b"%.3f" % (age_ms / 1000),
-            b"client-info": info,
-        }
-        for age_ms, [(times, reason, context, what, user, info)] in newest
-    ]
+    return [_describe_denial(age_ms, fields) for age_ms, [fields] in newest]
+
+
+def _describe_denial(age_ms: int, fields: Argv) -> Reply:
+    count, reason, context, what, user, info, *times = fields
+    # A node of level 11 sends only the age.
+    created_us, updated_us = (
+        map(int, times) if times else [int(1e6 * time.time()) - 1000 * age_ms] * 2
+    )
+    return {
+        b"count": int(count),
+        b"reason": reason,
+        b"context": context,
+        b"object": what,
+        b"username": user,
+        b"age-seconds": Double(age_ms / 1000),
+        b"client-info": info,
+        b"entry-id": created_us,
+        b"timestamp-created": created_us // 1000,
+        b"timestamp-last-updated": updated_us // 1000,
+    }
 
 
 @handles("ACL SAVE")

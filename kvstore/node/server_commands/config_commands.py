@@ -127,11 +127,12 @@ def _reset_local_stats(service: Service, args: Argv) -> Sequence[bytes]:
     replicas = service.redis_replicas
     service.machine.slow_log.command_times.reset()
     service.statistics.reset()
+    service.access.denial_counts.clear()
     service.rdb_saver.count = 0
     replicas.full_count = replicas.partial_count = replicas.partial_error_count = 0
     with service.machine.lock:
         context = service.store.context
-        context.local.hits = context.local.misses = 0
+        context.local.hits = context.local.misses = context.local.expired_fields_count = 0
         context.local.removed_counts.update(expired=0, evicted=0)
     return []
 

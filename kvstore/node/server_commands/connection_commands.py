@@ -155,11 +155,11 @@ def _hello_role(client: Client) -> bytes:
 NAME_BYTES_MAX: Final = 1024
 
 
-def _checked_name(name: bytes) -> bytes:
+def _checked_name(name: bytes, what: str = "Client names") -> bytes:
     if len(name) > NAME_BYTES_MAX:
-        raise TooLargeError(f"a client name may have {NAME_BYTES_MAX} bytes at most")
+        raise TooLargeError(f"{what} may have {NAME_BYTES_MAX} bytes at most")
     if any(not 0x21 <= byte <= 0x7E for byte in name):
-        raise BadRequestError("Client names cannot contain spaces, newlines or special characters.")
+        raise BadRequestError(f"{what} cannot contain spaces, newlines or special characters.")
     return name
 
 
@@ -242,4 +242,12 @@ def _client_id(client: Client, argv: Argv) -> Reply:
 
 @handles("CLIENT SETINFO")
 def _client_setinfo(client: Client, argv: Argv) -> Reply:
+    _, _, option, value = argv
+    match option.upper():
+        case b"LIB-NAME":
+            client.library_name = _checked_name(value, option.decode()).decode()
+        case b"LIB-VER":
+            client.library_version = _checked_name(value, option.decode()).decode()
+        case _:
+            raise BadRequestError(f"Unrecognized option '{printable(option)}'")
     return OK

@@ -538,6 +538,11 @@ def _my_id(client: Client, argv: Argv) -> Reply:
     return to_redis_node_id(client.service.node.identity.member_id).encode()
 
 
+@handles("CLUSTER MYSHARDID")
+def _my_shard_id(client: Client, argv: Argv) -> Reply:
+    return to_redis_node_id(client.service.node.identity.cluster_id).encode()
+
+
 @handles("SENTINEL SENTINELS")
 def _sentinel_sentinels_command(client: Client, argv: Argv) -> Reply:
     _check_service_name(client, argv[2])

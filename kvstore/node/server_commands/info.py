@@ -414,7 +414,7 @@ def _stats_section(service: Service) -> Section:
         service.redis_replicas,
     )
     pubsub, tracking = service.feeds.pubsub, service.feeds.tracking.table
-    excess = statistics.memory_excess
+    excess, denials = statistics.memory_excess, service.access.denial_counts
     received_bytes, receives_count = statistics.traffic.received.totals()
     sent_bytes, sends_count = statistics.traffic.sent.totals()
     return {
@@ -429,6 +429,7 @@ def _stats_section(service: Service) -> Section:
         "sync_full": replicas.full_count,
         "sync_partial_ok": replicas.partial_count,
         "sync_partial_err": replicas.partial_error_count,
+        "expired_subkeys": context.local.expired_fields_count,
         "expired_keys": context.local.removed_counts["expired"],
         "evicted_keys": context.local.removed_counts["evicted"],
         "evicted_clients": 0,
@@ -446,6 +447,10 @@ def _stats_section(service: Service) -> Section:
         "total_error_replies": sum(statistics.errors_by_code().values()),
         "total_reads_processed": receives_count,
         "total_writes_processed": sends_count,
+        "acl_access_denied_auth": denials["auth"],
+        "acl_access_denied_cmd": denials["command"],
+        "acl_access_denied_key": denials["key"],
+        "acl_access_denied_channel": denials["channel"],
     }
 
 

@@ -15,7 +15,7 @@ from kvstore.node.client_state.client import Client
 from kvstore.node.peers.cluster_query import ClusterQuery
 from kvstore.node.persistence.state_machine import write_results
 from kvstore.node.scripts.script_cache import SCRIPTS_BYTES_MAX, SCRIPTS_MAX, encode_script, sha_of
-from kvstore.node.scripts.script_request import Outcome, ScriptRequest
+from kvstore.node.scripts.script_request import NoScriptError, Outcome, ScriptRequest
 from kvstore.node.server_commands.info import info_text
 from kvstore.node.server_commands.pubsub_commands import pubsub
 from kvstore.node.server_commands.registration import handles
@@ -149,6 +149,27 @@ def _exists(client: Client, argv: Argv) -> Reply:
         for answer in service.cluster_queries.query_all(_EXISTS_QUERY, *unsure).found:
             found |= {sha for sha, exists in zip(unsure, answer, strict=True) if exists == b"1"}
     return [int(sha in found) for sha in names]
+
+
+def _find_local_code(service: Service, args: Argv) -> Sequence[bytes]:
+    code = service.scripts.cache.get_local(args[0])
+    return [] if code is None else [code]
+
+
+_CODE_QUERY: Final = ClusterQuery("SCRIPT CODE", _find_local_code, reads=True)
+
+
+@handles("SCRIPT SHOW")
+def _show(client: Client, argv: Argv) -> Reply:
+    """SCRIPT SHOW, as in Valkey. A script from EVAL may be cached only at another node."""
+    service, sha = client.service, argv[2].lower()
+    service.proposer.catch_up()
+    if (code := service.scripts.cache.get(sha)) is not None:
+        return code
+    for answer in service.cluster_queries.query_all(_CODE_QUERY, sha).found:
+        if answer:
+            return answer[0]
+    raise NoScriptError("No matching script.")
 
 
 @handles("SCRIPT FLUSH")

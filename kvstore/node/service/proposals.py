@@ -442,7 +442,8 @@ class Proposer:
             with self._machine.lock:
                 has_more = self._machine.store.has_expired_keys(began_ms) or self._memory.may_evict
             removed = Counter(local.removed_counts) - keys_before
-            fields_count = local.expired_fields_count - fields_before
+            # CONFIG RESETSTAT may have reset the count meanwhile.
+            fields_count = max(0, local.expired_fields_count - fields_before)
             purged_count = removed["expired"] + fields_count
             allowance = max(0, allowance - purged_count) if purged_count else 0
             may_go_on = self._cleanup_pace.end_step(

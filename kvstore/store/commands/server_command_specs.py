@@ -74,6 +74,7 @@ _SCRIPT: Final = SubcommandTable(
     Subcommand("FLUSH [ASYNC|SYNC]", "Deletes all scripts."),
     Subcommand("KILL", "Stops the running script. None of its writes is done."),
     Subcommand("LOAD <script>", "Stores a script for EVALSHA. Returns its sha1."),
+    Subcommand("SHOW <sha1>", "Returns the code of a script."),
     _HELP,
     Subcommand("DEBUG", flags="unsupported"),
 )
@@ -120,7 +121,7 @@ _CLIENT: Final = SubcommandTable(
     Subcommand("REPLY ON|OFF|SKIP",
                "Switches replies on or off, or skips the next one.",
                flags="blocking"),
-    Subcommand("SETINFO <option> <value>", "Does nothing."),
+    Subcommand("SETINFO LIB-NAME|LIB-VER <value>", "Names the client library or its version for LIST."),
     Subcommand("SETNAME <name>", "Names this connection for LIST."),
     Subcommand("TRACKING ON|OFF [REDIRECT <id>] [PREFIX <prefix> ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
                "Tells the client when something changes that it has read.",
@@ -155,6 +156,7 @@ _CLUSTER: Final = SubcommandTable(
     Subcommand("INFO", "Returns the state of the cluster."),
     Subcommand("LINKS", "Lists this node's connections to the others."),
     Subcommand("MYID", "Returns the id of this node."),
+    Subcommand("MYSHARDID", "Returns the id of the shard, which is the same at all nodes."),
     Subcommand("KEYSLOT <key>", "Returns the slot of a key."),
     Subcommand("COUNTKEYSINSLOT <slot>", "Returns how many keys of database 0 are in a slot."),
     Subcommand("GETKEYSINSLOT <slot> <count>",
@@ -336,7 +338,7 @@ TABLE: Final = (
                "Like FCALL, but the function can only read.",
                check=validate_eval_numkeys),
     _scripting("SCRIPT subcommand [argument ...]", -2, "resp", NO_KEYS, "2.6.0",
-               "Manages the loaded scripts: EXISTS, FLUSH, KILL or LOAD.",
+               "Manages the loaded scripts: EXISTS, FLUSH, KILL, LOAD or SHOW.",
                subcommands=_SCRIPT),
     _scripting("FUNCTION subcommand [argument ...]", -2, "resp", NO_KEYS, "7.0.0",
                "Manages the libraries of functions, which all nodes share: LOAD, LIST, DELETE "

@@ -48,6 +48,7 @@ STATES = {
     "protocol": (["HELLO 3"], ["CLIENT INFO"], " resp=3"),
     "database": (["SELECT 3"], ["CLIENT INFO"], " db=3 "),
     "name": (["CLIENT SETNAME a"], ["CLIENT GETNAME"], "b'a'"),
+    "library": (["CLIENT SETINFO LIB-NAME a"], ["CLIENT INFO"], " lib-name=a "),
     "no-touch": (["CLIENT NO-TOUCH ON"], ["CLIENT INFO"], " flags=T "),
     "readonly": (["READONLY"], ["CLIENT INFO"], " flags=r "),
     "transaction": (["MULTI", "ECHO a"], ["EXEC"], "[b'a']"),

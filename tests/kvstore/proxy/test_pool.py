@@ -187,6 +187,15 @@ def test_hello_command_does_not_reveal_the_id_of_a_shared_connection(site):
 
 
 @simulated
+def test_client_that_leaves_the_pool_is_listed_with_its_own_library(site):
+    setups = ((f"CLIENT SETINFO LIB-NAME l{n}", f"CLIENT SETINFO LIB-VER {n}") for n in range(9))
+    apps = [site.connect(*each) for each in setups]
+
+    for n, app in enumerate(apps):
+        assert app.ask("CLIENT INFO").endswith(b" lib-name=l%d lib-ver=%d\n" % (n, n))
+
+
+@simulated
 def test_each_pooled_client_keeps_its_own_connection_settings(site):
     profiles = [
         (login, database, protocol)

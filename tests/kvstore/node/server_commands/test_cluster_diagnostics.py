@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 
 from kvstore.errors import ForbiddenError
+from kvstore.node.scripts.script_cache import sha_of
+from raft.util.clock import wall_ms
 from tests.support.processes.cluster import Cluster, RespConnection, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -127,6 +129,8 @@ def test_acl_log_at_any_node_shows_the_denials_of_all_nodes(
 ) -> None:
     first, *_, last = clients.values()
     first.ask("ACL", "LOG", "RESET")
+    first.ask("CONFIG", "RESETSTAT")
+    began_ms = wall_ms()
     first.ask("ACL", "SETUSER", "guest", "on", "nopass", "+get", "~own")
     with ExitStack() as stack:
         for node_id in clients:
@@ -142,6 +146,10 @@ def test_acl_log_at_any_node_shows_the_denials_of_all_nodes(
         ages_s = [float(row[b"age-seconds"]) for row in shown]
         assert ages_s == sorted(ages_s)
         assert {row[b"count"] for row in shown} == {2}
+        assert len({row[b"entry-id"] for row in shown}) == 3
+        for row in shown:
+            assert began_ms <= row[b"timestamp-created"] <= row[b"timestamp-last-updated"]
+        assert b"acl_access_denied_key:2\r\n" in client.ask("INFO", "stats")  # type: ignore[operator]
         assert len(client.ask("ACL", "LOG", "2")) == 2  # type: ignore[arg-type]
     assert last.ask("ACL", "LOG", "RESET") == "OK"
     assert [client.ask("ACL", "LOG") for client in clients.values()] == [[]] * 3
@@ -162,3 +170,25 @@ def test_config_resetstat_resets_all_nodes(
     assert last.ask("CONFIG", "RESETSTAT") == "OK"
 
     assert not any(map(counted, clients.values()))
+
+
+def test_script_show_finds_a_script_that_was_sent_to_any_node(
+    clients: dict[str, RespConnection],
+) -> None:
+    codes = [b"return 'shown %d'" % number for number in range(len(clients))]
+    for client, code in zip(clients.values(), codes, strict=True):
+        client.ask("EVAL", code, "0")
+    first, loaded, long = next(iter(clients.values())), b"", b"return 1 --" + b"x" * 3_000_000
+    first.ask("SCRIPT", "LOAD", loaded)
+    first.ask("EVAL", long, "0")
+
+    for client in clients.values():
+        for code in (*codes, loaded, long):
+            assert client.ask("SCRIPT", "SHOW", sha_of(code).upper()) == code
+        assert "No matching script" in str(client.ask("SCRIPT", "SHOW", "0" * 40))
+
+
+def test_all_nodes_have_the_same_shard_id(clients: dict[str, RespConnection]) -> None:
+    (shard_id,) = {each.ask("CLUSTER", "MYSHARDID") for each in clients.values()}
+
+    assert len(shard_id) == 40  # type: ignore[arg-type]

@@ -17,8 +17,8 @@ from tests.support.in_process.prompt_node import PromptNode, RawClient, client_o
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 
 # The fields of CLIENT LIST in Redis 7.0.15.
-FIELDS = """id addr laddr fd name age idle flags db sub psub ssub multi qbuf qbuf-free argv-mem multi-mem
-    rbs rbp obl oll omem tot-mem events cmd user redir resp"""
+FIELDS = """id addr laddr fd name age idle flags db sub psub ssub multi watch qbuf qbuf-free argv-mem
+    multi-mem rbs rbp obl oll omem tot-mem events cmd user redir resp lib-name lib-ver"""
 
 
 def test_client_list_shows_the_redis_fields_for_each_client(
@@ -42,6 +42,21 @@ def test_client_list_shows_the_redis_fields_for_each_client(
         clock.advance(3)
         assert client.client_list(_type="pubsub") == [other | {"idle": "3", "age": "3"}]
         assert [row["name"] for row in client.client_list(client_id=[mine["id"]])] == ["me"]
+
+
+def test_client_info_shows_the_library_and_the_watched_keys(server: TCPServer) -> None:
+    client = RawClient(server)
+    client.send_lines("CLIENT SETINFO lib-name mine", "CLIENT SETINFO LIB-VER 1.2", "RESET")
+    client.send_lines("WATCH a b")
+    client.expect("+OK +OK +RESET +OK")
+
+    with client_of(server) as other:
+        (row,) = [each for each in other.client_list() if each["lib-name"] == "mine"]
+        assert (row["lib-ver"], row["watch"]) == ("1.2", "2")
+        with pytest.raises(redis.ResponseError, match="lib-ver cannot contain spaces"):
+            other.client_setinfo("lib-ver", "1 id=7")
+        with pytest.raises(redis.ResponseError, match="Unrecognized option 'colour'"):
+            other.client_setinfo("colour", "red")
 
 
 def test_unknown_subcommand_cannot_inject_a_line_into_client_list(server: TCPServer) -> None:
@@ -232,7 +247,7 @@ def test_client_setname_rejects_an_overlong_name(server: TCPServer) -> None:
     """ACL LOG and the slow log keep copies of the name, so its length must be bounded."""
     with connect(server) as sock:
         sock.sendall(encode_request([b"CLIENT", b"SETNAME", b"n" * (NAME_BYTES_MAX + 1)]))
-        assert sock.recv(1000).startswith(b"-ERR a client name may have")
+        assert sock.recv(1000).startswith(b"-ERR Client names may have")
 
 
 def test_expired_client_pause_does_not_affect_a_new_one() -> None:

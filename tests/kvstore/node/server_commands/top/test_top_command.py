@@ -8,8 +8,10 @@ import random
 import pytest
 import redis
 
+from kvstore.cli.top_view import render_top
 from kvstore.node.statistics import recent
 from kvstore.node.statistics.recent import Sampler
+from tests.kvstore.health.stage import printed
 from tests.support.in_process.prompt_node import RawClient, blocked, client_of
 from tests.support.processes.cluster import ask, eventually
 
@@ -43,6 +45,13 @@ def test_activity_report_shows_no_problem_on_a_healthy_node(client, clock):
 
     assert (report["cause"], report["slow_log"], report["missing_nodes"]) == (None, [], {})
     assert (report["window_s"], calls(report)["SET"]) == (3, 100)
+
+
+def test_top_says_how_to_read_the_slowest_script(server, client):
+    sha = "ab" * 20
+    server.service.machine.slow_log.record(9.0, [[b"evalsha", sha.encode(), b"0"]])
+
+    assert f"SCRIPT SHOW {sha}" in printed(render_top(top(client), 200))
 
 
 def test_activity_report_leaves_out_the_protocol_of_the_proxy(client):
