@@ -121,6 +121,11 @@ def _stream_to_json(stream: StreamValue) -> dict[str, object]:
                 "last_id": _id_to_json(group.last_id),
                 "entries_read": group.entries_read,
                 "consumers_seen_ms": _pairs_to_json(group.consumers.items()),
+                **(
+                    {"consumers_active_ms": _pairs_to_json(group.active_times.items())}
+                    if group.active_times
+                    else {}
+                ),
                 "pending": [
                     {
                         "id": _id_to_json(pending.id),
@@ -263,7 +268,15 @@ def _read_entry(entry: object) -> StreamEntry:
 
 
 def _read_group(value: object) -> RdbConsumerGroup:
-    fields = _read_object(value, "name", "last_id", "entries_read", "consumers_seen_ms", "pending")
+    fields = _read_object(
+        value,
+        "name",
+        "last_id",
+        "entries_read",
+        "consumers_seen_ms",
+        "consumers_active_ms",
+        "pending",
+    )
     count = fields.get("entries_read")
     pending = [*map(_read_pending, _read_list(fields.get("pending", [])))]
     consumers = _read_mapping(fields.get("consumers_seen_ms", {}), parse_whole_number)
@@ -275,7 +288,12 @@ def _read_group(value: object) -> RdbConsumerGroup:
         None if count is None else parse_whole_number(count),
         consumers,
         pending,
+        _read_mapping(fields.get("consumers_active_ms", {}), _read_active_time),
     )
+
+
+def _read_active_time(value: object) -> int:
+    return -1 if value == -1 else parse_whole_number(value)
 
 
 def _read_pending(value: object) -> RdbPendingEntry:

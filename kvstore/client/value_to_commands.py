@@ -158,7 +158,7 @@ def _stream_remainder_commands(key: bytes, stream: StreamValue, count: int) -> I
     deleted_id = format_id(stream.deleted_id_max)
     numbers = "ENTRIESADDED", stream.entries_added, "MAXDELETEDID", deleted_id
     yield "XSETID", key, format_id(stream.last_id), *numbers
-    for name, last_id, entries_read, consumers, pending in stream.groups:
+    for name, last_id, entries_read, consumers, pending, _ in stream.groups:
         read = -1 if entries_read is None else entries_read
         yield "XGROUP", "CREATE", key, name, format_id(last_id), "ENTRIESREAD", read
         for consumer in consumers:

@@ -221,8 +221,10 @@ def parse_block_timeout_ms(text: bytes) -> int:
     0 means that the command waits forever. Raises BadRequestError.
     """
     seconds = parse_double(text, "timeout is not a float or out of range")
-    if not 0 <= 1000 * seconds <= INT64_MAX:
+    if seconds < 0:
         raise BadRequestError("timeout is negative")
+    if 1000 * seconds > INT64_MAX:
+        raise BadRequestError("timeout is out of range")
     return math.ceil(1000 * seconds)
 
 

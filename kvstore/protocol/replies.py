@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from decimal import Decimal
 from functools import reduce
 from operator import iadd
 from typing import Any, Final, TypeVar
@@ -39,7 +40,27 @@ OK: Final = SimpleString("OK")
 REPLIES_BYTES_MAX: Final = 1024 * 1024
 
 
-DOUBLE_FORMAT: Final = b"%.17g"
+_EXACT_INTEGER_MAX: Final = 2**62  # Redis prints every digit of a whole number up to this size
+
+
+def format_double(number: float) -> bytes:
+    """Format a number as Redis does, with the fewest digits that parse back to it."""
+    if number.is_integer() and abs(number) <= _EXACT_INTEGER_MAX:
+        return b"%.0f" % number
+    text = float.__repr__(number)
+    # Python and Redis differ in when they use an exponent. Redis does so if a number has seven
+    # decimal places or more, unless it is between 0.001 and 10,000.
+    if "e" not in text:
+        whole, _, fraction = text.partition(".")
+        if len(fraction) < 7 or 0.001 <= abs(number) < 10_000:
+            return text.encode()
+        if number > 1:  # a common case, such as a Unix time, which Decimal would slow down
+            return f"{whole[0]}.{whole[1:]}{fraction}e+{len(whole) - 1}".encode()
+    exact = Decimal(text)
+    last_exponent = exact.as_tuple().exponent
+    assert isinstance(last_exponent, int)
+    is_plain = -7 < last_exponent < 8 or (last_exponent < 0 and abs(exact.adjusted()) < 4)
+    return format(exact, "f" if is_plain else "e").encode()
 
 
 class Double(float):
@@ -49,7 +70,16 @@ class Double(float):
 
     def digits(self) -> bytes:
         """The number formatted as Redis does."""
-        return DOUBLE_FORMAT % self
+        return format_double(self)
+
+
+class Double17(Double):
+    """A Double with 17 significant digits, as a cluster below level 12 replies."""
+
+    __slots__ = ()
+
+    def digits(self) -> bytes:
+        return b"%.17g" % self
 
 
 class SetReply(list["Reply"]):
@@ -163,7 +193,7 @@ def concatenated(rows: Iterable[Iterable[_Item]]) -> list[_Item]:
 
 # ---- Sizes -------------------------------------------------------------------------------------
 
-_WITHOUT_VALUE: Final = frozenset((int, SimpleString, type(None), Double))
+_WITHOUT_VALUE: Final = frozenset((int, SimpleString, type(None), Double, Double17))
 _STRINGS: Final = frozenset((bytes, type(None)))
 ARRAY_TYPES: Final = frozenset((list, tuple))  # these exact types are arrays in both protocols
 # From this many elements on, a few passes in C are faster than a Python call for each element.

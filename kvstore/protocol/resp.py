@@ -46,7 +46,6 @@ from kvstore.protocol.parser import ParsedRequest, Parser
 from kvstore.protocol.replies import (
     ARRAY_TYPES,
     BULK_ITEMS_MIN,
-    DOUBLE_FORMAT,
     OK,
     REPLIES_BYTES_MAX,
     ChunkedBytes,
@@ -63,6 +62,7 @@ from kvstore.protocol.replies import (
     SimpleString,
     Verbatim,
     concatenated,
+    format_double,
     reply_size_bytes,
     result_size_bytes,
 )
@@ -547,7 +547,9 @@ def _columns(items: Sequence[Any], protocol: int, slot: int) -> list[_Column]:
     if types == {int}:
         return [_format_all(b":%d", items), _CRLF]
     if types == {Double}:
-        digits = _format_all(DOUBLE_FORMAT, items)
+        # Most scores are small whole numbers, which one call can format together.
+        is_whole = all(map(float.is_integer, items)) and max(map(abs, items)) < 1e17
+        digits = _format_all(b"%.17g", items) if is_whole else [*map(format_double, items)]
         return [b",", digits, _CRLF] if protocol == 3 else _string_columns(digits)
     widths = {*map(len, items)} if types <= ARRAY_TYPES else set()
     if len(widths) == 1 and (width := widths.pop()) <= _ARRAY_COLUMNS_MAX:

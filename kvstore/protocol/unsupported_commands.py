@@ -20,7 +20,7 @@ def _categories_by_name(table: Mapping[str, str]) -> dict[str, frozenset[str]]:
     }
 
 
-# Missing commands of Redis 7.0, with their ACL categories.
+# Missing commands of Redis 7.4, with their ACL categories.
 _MISSING_FROM_REDIS_7: Final = _categories_by_name(
     {
         "admin slow dangerous": "DEBUG REPLICAOF SHUTDOWN SLAVEOF",

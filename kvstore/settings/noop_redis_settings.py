@@ -79,7 +79,8 @@ repl-diskless-sync-delay=5 repl-diskless-sync-max-replicas=0 replica-priority=10
 acllog-max-len=128 prefetch-batch-max-size=16 active-defrag-cycle-us=500
 """,
     ),
-    (_integer_parser(1), "maxmemory-samples=5 repl-ping-replica-period=10 repl-timeout=60"),
+    (_integer_parser(1, 64), "maxmemory-samples=5"),
+    (_integer_parser(1), "repl-ping-replica-period=10 repl-timeout=60"),
     (
         _integer_parser(1),
         "lookahead=16 max-new-connections-per-cycle=10 max-new-tls-connections-per-cycle=1",

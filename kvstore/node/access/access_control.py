@@ -562,13 +562,11 @@ class AccessControl:
             text = f"{denial.option} option of SORT denied due to insufficient ACL permissions."
             return BadRequestError(text)
         if denial.reason == "command":
-            text = f"this user has no permissions to run the '{denial.object}' command"
+            text = f"User {user.name} has no permissions to run the '{denial.object}' command"
         elif "reads_all" in spec.flags:
             text = "only users who may read all keys get a copy of the data (~* or %R~*)"
-        elif denial.reason == "key":
-            text = "this user has no permissions to access one of the keys used as arguments"
         else:
-            text = "this user has no permissions to access one of the channels used as arguments"
+            text = f"No permissions to access a {denial.reason}"
         return ForbiddenError(text, denial.reason, denial.object)
 
     def refusal(self, client: AclClient, argv: Argv) -> KVError | None:

@@ -237,7 +237,7 @@ CONDITIONS: Final = (
     Condition(
         # Check that no member is too old to know the command. New read commands need this check
         # too, because a read inside a transaction may enter the log.
-        lambda spec: "write" in spec.flags or "script" in spec.flags or spec.level > 1,
+        lambda spec: bool(spec.flags & {"write", "script"} or spec.level > 1 or spec.level_of),
         _check_cluster_level,
         lambda service: service.machine.store.cluster_level.level >= registry.COMMANDS_LEVEL,
     ),

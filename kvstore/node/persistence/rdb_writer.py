@@ -38,7 +38,7 @@ from kvstore.store.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, Datab
 from kvstore.store.data.engine.dirty_rows import KeyRow
 from kvstore.store.data.engine.execution_context import ExecutionContext, ExpiryTime
 from kvstore.store.data.engine.keyspace import Keyspace
-from kvstore.store.data.engine.value_types import EXPIRING_HASH, type_of, unpack
+from kvstore.store.data.engine.value_types import EXPIRING_HASH, STREAM, type_of, unpack
 from kvstore.store.data.rdb.file_format import (
     DATABASE,
     END,
@@ -46,15 +46,17 @@ from kvstore.store.data.rdb.file_format import (
     REDIS_7_0_HEADER,
     REDIS_7_4_HEADER,
     VALKEY_9_HEADER,
+    write_active_times,
 )
 from kvstore.store.data.rdb.serialization import (
     ExpiringHashValue,
+    strip_active_times,
     write_length,
     write_string,
     write_value,
     write_value_for_valkey,
 )
-from kvstore.store.data.rdb_value_conversion import export_value, write_value_pieces
+from kvstore.store.data.rdb_value_conversion import export_groups, export_value, write_value_pieces
 from kvstore.store.state.function_libraries import decode_libraries, libraries_to_rdb_records
 from kvstore.store.state.system_keys import LIBRARIES
 from kvstore.system.background_process import in_background, start_module
@@ -146,25 +148,27 @@ class _RecordEncoder:
     def record(self, row: KeyRow) -> Iterable[bytes | memoryview]:
         """Return the RDB record of a key, in pieces. It is empty if the key has expired."""
         key, _, number, value = row
-        expiry, key_expiry = b"", ExpiryTime(number)
+        head, key_expiry = b"", ExpiryTime(number)
         if key_expiry:
             if self._context.has_passed(key_expiry):
                 return ()
             unix_ms = self._context.to_cluster_ms(key_expiry) + self._context.clock_offset_ms
-            expiry = bytes((EXPIRES_MS,)) + unix_ms.to_bytes(8, "little")
+            head = bytes((EXPIRES_MS,)) + unix_ms.to_bytes(8, "little")
+        if not isinstance(value, bytes) and type_of(value) is STREAM:
+            head = write_active_times(key, export_groups(self._keys, value)) + head
         if not isinstance(value, bytes) and any(map(is_pointer, unpack(value))):
             self._blocks.directories.clear()
             if type_of(value) is not EXPIRING_HASH:
                 pieces = write_value_pieces(self._keys, value)
                 first = next(pieces)
-                return chain((expiry, first[:1], write_string(key), first[1:]), pieces)
-        content = export_value(self._keys, value)
+                return chain((head, first[:1], write_string(key), first[1:]), pieces)
+        content = strip_active_times(export_value(self._keys, value))
         if isinstance(content, list) and not content:  # all fields of a hash have expired
             return ()
         self.has_field_expiry |= isinstance(content, ExpiringHashValue)
         is_valkey = self._dialect is Dialect.VALKEY_9
         data = write_value_for_valkey(content) if is_valkey else write_value(content)
-        return expiry, data[:1], write_string(key), memoryview(data)[1:]
+        return head, data[:1], write_string(key), memoryview(data)[1:]
 
 
 class _SavedBlocks(Blocks):

@@ -34,6 +34,7 @@ from kvstore.protocol.replies import (
     SetReply,
     SimpleString,
     Verbatim,
+    format_double,
     reply_size_bytes,
 )
 from kvstore.protocol.resp import error_text
@@ -349,5 +350,5 @@ def _to_argument(value: object) -> bytes:
     if type(value) is int and abs(value) < 10**17:
         return b"%d" % value
     if type(value) is int or type(value) is float:
-        return b"%.17g" % value  # as in Redis
+        return format_double(float(value))
     raise BadRequestError("Lua redis lib command arguments must be strings or integers")

@@ -303,7 +303,7 @@ function redis.log(level, ...)
   elseif not tonumber(level) then
     error({err = "ERR First argument must be a number (log level)."})
   elseif not (whole(level) >= 0 and whole(level) <= 3) then -- it may be NaN
-    error({err = "ERR Invalid debug level."})
+    error({err = "ERR Invalid log level."})
   end
   local arguments, parts = {...}, {}
   for i = 1, select("#", ...) do

@@ -176,6 +176,7 @@ class ScriptRunner:
         # The functions of each loaded library, by its code.
         self._loaded: dict[bytes, Mapping[bytes, RegisteredFunction]] = {}
         self._context = ExecutionContext()
+        self._context.is_in_script = True
         self._calls = CallRecorder()
         self._context.local.key_access = RemoteKeyAccess(self._query_server, self._calls)
         # The cluster level: the feature version that all members support.
@@ -629,10 +630,6 @@ class ScriptRunner:
             command = validate_args(spec, argv)
         except SubcommandError:
             raise _arity_error() from None
-        if spec.group == "stream" and registry.wait_ms(command) is not None:
-            raise BadRequestError(
-                f"{printable(argv[0])} command is not allowed with BLOCK option from scripts"
-            )
         if self._needs_admission:
             try:
                 self._call_server(b"ADMIT", argv)

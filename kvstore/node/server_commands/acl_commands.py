@@ -374,9 +374,9 @@ def _dry_run(client: Client, argv: Argv) -> Reply:
     denial = user.denial(registry.lookup(argv[3:]), argv[3:])
     if denial is None or denial.option:
         return OK
-    if denial.reason == "command":
-        return f"This user has no permissions to run the '{denial.object}' command".encode()
-    return f"This user has no permissions to access the '{denial.object}' {denial.reason}".encode()
+    verb = "run" if denial.reason == "command" else "access"
+    text = f"has no permissions to {verb} the '{denial.object}' {denial.reason}"
+    return b"User %b %b" % (argv[2], text.encode())
 
 
 def _local_denials(service: Service, args: Argv) -> Iterator[bytes]:

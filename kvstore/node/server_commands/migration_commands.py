@@ -23,6 +23,7 @@ from kvstore.protocol.slot_map import parse_shards
 from kvstore.store.commands.dispatch import COMMAND_FUNCTIONS as KEY_FUNCTIONS
 from kvstore.store.data.dump import encode_dump
 from kvstore.store.data.engine.keyspace import Keyspace
+from kvstore.store.data.rdb.serialization import strip_active_times
 from kvstore.store.data.rdb_value_conversion import export_value
 from kvstore.store.state.migration import MIGRATION_KEY, MigrationState
 
@@ -147,7 +148,7 @@ def _read_value(keys: Keyspace, name: bytes) -> Reply:
     value = keys.get(name)
     if value is None:
         return None
-    content = export_value(keys, value)
+    content = strip_active_times(export_value(keys, value))  # the target may be Redis 7.0
     return content if isinstance(content, bytes) else [encode_dump(content)]
 
 

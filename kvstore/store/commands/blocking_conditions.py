@@ -31,7 +31,11 @@ from kvstore.store.data.engine.value_types import (
     type_of,
 )
 from kvstore.store.data.stream.consumer_groups import ConsumerGroup, find_group
-from kvstore.store.data.stream.group_commands import NoGroupError
+from kvstore.store.data.stream.group_commands import (
+    IN_XREADGROUP,
+    is_seen_time_due,
+    open_group,
+)
 from kvstore.store.data.stream.ids import format_id
 from kvstore.store.data.stream.stream_commands import XreadOptions, parse_xread, xread_start_id
 from kvstore.store.data.stream.stream_state import Stream, open_stream
@@ -44,7 +48,7 @@ _NEW: Final = b">"  # the id with which XREADGROUP asks for undelivered entries
 
 
 class UnblockedError(BadRequestError):
-    """A blocking command was ended early, for example because its stream was deleted."""
+    """A blocking command was ended early, for example by CLIENT UNBLOCK."""
 
     resp_code = "UNBLOCKED"
 
@@ -87,6 +91,18 @@ def would_block(keys: Keyspace, argv: Argv) -> bool:
         )
     except KVError:
         return False
+
+
+def must_record_poll(keys: Keyspace, argv: Argv) -> bool:
+    """Return whether a request that would block must first run once, to mark its consumer as seen."""
+    if lookup(argv).name != "XREADGROUP":
+        return False
+    options = parse_xread(argv)
+    assert options.group is not None
+    return any(
+        is_seen_time_due(*open_group(keys, key, options.group), options.consumer)
+        for key, _ in options.streams
+    )
 
 
 def _source_keys(argv: Argv) -> list[bytes]:
@@ -174,13 +190,10 @@ def _stream_conditions(
     for key, text in options.streams:
         if options.group is not None:
             yield key, WaitCondition(STREAM, options.group, claim_ms=options.claim_ms)
-        else:  # resolve the id $ to the stream's current last id
-            yield (
-                key,
-                WaitCondition(
-                    STREAM, after=format_id(xread_start_id(open_stream(keys, key), text))
-                ),
-            )
+        else:
+            # The id $ is the last id at this moment, but + is the last entry at the wake-up.
+            start_id = xread_start_id(open_stream(keys, key), text)
+            yield key, WaitCondition(STREAM, after=text if text == b"+" else format_id(start_id))
 
 
 def count_servable_clients(
@@ -194,21 +207,20 @@ def count_servable_clients(
     If the clients wait in XREADGROUP, and their stream or group was deleted, this raises an error.
     The caller sends that error to the clients.
     """
+    if queue.group is not None:
+        return _count_servable_consumers(*open_group(keys, key, queue.group, IN_XREADGROUP), queue)
     value = keys.get(key)
     if not isinstance(value, str) or type_of(value) is not queue.kind:
-        if queue.group is not None:
-            raise UnblockedError("the stream key no longer exists")
         return coming if value is None and queue.kind is LIST else 0
     if queue.kind is LIST:
         return len(BlockList(keys.blocks, *keys.parts(key, LIST))) + coming
     if queue.kind is SORTED_SET:
         return len(open_sorted_set(keys, key))
     stream = open_stream(keys, key)
-    if queue.group is None:
-        return _ALL if any(stream.entries.after(xread_start_id(stream, queue.after))) else 0
-    group = find_group(stream, queue.group)
-    if group is None:
-        raise NoGroupError("the consumer group this client was blocked on no longer exists")
+    return _ALL if any(stream.entries.after(xread_start_id(stream, queue.after))) else 0
+
+
+def _count_servable_consumers(stream: Stream, group: ConsumerGroup, queue: WaitCondition) -> int:
     new_count = 0
     if group.last_id < stream.last_id:
         new_count = sum(1 for _ in islice(stream.entries.after(group.last_id), ENTRIES_MAX))

@@ -38,6 +38,7 @@ from kvstore.store.data.zset.sorted_set import require_sorted_set
 commands: Final = CommandGroup("generic")
 
 VERSION: Final = 10  # the RDB version that Redis 7.0 writes
+_ACTIVE_TIMES_VERSION: Final = 11  # that of Redis 7.2, the first whose streams have active-times
 # Dumps are limited, because every node stalls while it parses one: about 30 ms per MiB.
 DUMP_BYTES_MAX: Final = 32 * 1024 * 1024
 _MEMORY_FACTOR: Final = 4  # a stored value takes less than this many times the size of its dump
@@ -57,12 +58,13 @@ _KEYDB_TAIL_BYTES_MAX: Final = 64
 
 def encode_dump(content: RdbValue) -> bytes:
     """Encode a value as the payload that DUMP returns."""
-    return with_trailer(write_value(content))
+    is_newer = isinstance(content, StreamValue) and content.has_active_times
+    return with_trailer(write_value(content), _ACTIVE_TIMES_VERSION if is_newer else VERSION)
 
 
-def with_trailer(data: bytes) -> bytes:
+def with_trailer(data: bytes, version: int = VERSION) -> bytes:
     """Append the format version and the checksum."""
-    data += VERSION.to_bytes(2, "little")
+    data += version.to_bytes(2, "little")
     return data + crc64(data).to_bytes(8, "little")
 
 

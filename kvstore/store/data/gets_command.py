@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from kvstore.protocol.replies import Double, Reply
+from kvstore.protocol.replies import Reply
 from kvstore.store.data.basic_types import hashes, lists, sets
 from kvstore.store.data.engine.block_strings import string_reply
 from kvstore.store.data.engine.command_declaration import CommandGroup
@@ -32,7 +32,7 @@ def gets(keys: Keyspace, key: bytes) -> Reply:
 
 def _scores(keys: Keyspace, key: bytes) -> Reply:
     members = sorted_set.open_sorted_set(keys, key)
-    return {member: Double(score) for member, score in members.slice(0, len(members))}
+    return {member: keys.context.double(score) for member, score in members.slice(0, len(members))}
 
 
 # Maps a collection's one-letter type tag to the function that reads the whole collection.

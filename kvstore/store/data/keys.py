@@ -171,7 +171,7 @@ def object_(keys: Keyspace, argv: Argv) -> Reply:
         return None
     match subcommand:
         case b"ENCODING":
-            return encoding_of(keys.blocks, value)
+            return encoding_of(keys, value)
         case b"FREQ":
             return keys.context.local.key_access.frequency(keys.number, argv[2])
         case b"IDLETIME":

@@ -64,7 +64,8 @@ def export_value(keys: Keyspace, value: Value) -> RdbValue:
 def write_value_pieces(keys: Keyspace, value: str) -> Iterator[bytes]:
     """Yield the RDB encoding of a large value in pieces, decoding about one block at a time.
 
-    The first piece begins with the RDB type. Hashes with expiring fields are not supported.
+    The first piece begins with the RDB type. Hashes with expiring fields are not supported, and
+    streams lack their active-times.
     """
     parts = unpack(value)
     match type_of(value):
@@ -88,8 +89,10 @@ def write_value_pieces(keys: Keyspace, value: str) -> Iterator[bytes]:
             yield from starmap(serialization.write_scored_member, members.pairs())
         case value_types.STREAM:
             stream = Stream(keys, b"", parts)
+            outline = serialization.strip_active_times(_export_stream(stream, []))
+            assert isinstance(outline, StreamValue)
             yield from serialization.write_stream_pieces(
-                _export_stream(stream, []), len(stream.entries), stream.entries.between(0, ID_MAX)
+                outline, len(stream.entries), stream.entries.between(0, ID_MAX)
             )
         case _:
             chunks = keys.string_chunks(value)
@@ -170,6 +173,11 @@ def _export_stream(stream: Stream, entries: list[serialization.StreamEntry]) -> 
     )
 
 
+def export_groups(keys: Keyspace, value: str) -> list[serialization.RdbConsumerGroup]:
+    """The consumer groups of a stored stream."""
+    return _export_stream(Stream(keys, b"", unpack(value)), []).groups
+
+
 def _export_group(group: consumer_groups.ConsumerGroup) -> serialization.RdbConsumerGroup:
     consumers = [*group.consumers()]
     names = {consumer.number: consumer.name for consumer in consumers}
@@ -192,6 +200,7 @@ def _export_group(group: consumer_groups.ConsumerGroup) -> serialization.RdbCons
             )
             for each in pending
         ],
+        {each.name: each.active_ms for each in consumers if each.active_ms != each.seen_ms},
     )
 
 
@@ -201,7 +210,7 @@ def _import_stream(keys: Keyspace, content: StreamValue) -> Stream:
         stream.entries.append(number, flat)
     stream.last_id, stream.last_deleted_id = content.last_id, content.deleted_id_max
     stream.added_count = content.entries_added
-    for name, last_id, read_count, consumers, pending in content.groups:
+    for name, last_id, read_count, consumers, pending, active_times in content.groups:
         group = consumer_groups.create_group(stream, name, last_id, read_count)
         has_released = (
             consumers.get(serialization.NO_CONSUMER) == 0
@@ -210,7 +219,7 @@ def _import_stream(keys: Keyspace, content: StreamValue) -> Stream:
         numbers = {
             its_name: NO_CONSUMER
             if has_released and not its_name
-            else group.touch_consumer(its_name, ms)[0]
+            else group.touch_consumer(its_name, ms, active_times.get(its_name, ms))[0]
             for its_name, ms in consumers.items()
         }
         group.deliver(

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
+from kvstore.protocol.replies import Argv
 from kvstore.store.commands.dispatch import validate
 from kvstore.store.commands.registry import COMMANDS
 from kvstore.store.commands.request_parser import RequestParser
@@ -33,6 +34,7 @@ _DIVERGING: Final = {"INCRBYFLOAT", "HINCRBYFLOAT", "SPOP", "XADD"}
 # Matches the values of XPENDING and XINFO that are not compared here.
 _FIGURES: Final = re.compile(
     rb":\d+(?=\r\n:\d+\r\n)|(?<=\nidle\r\n):\d+|(?<=\nseen-time\r\n):\d+"
+    rb"|(?<=\ninactive\r\n):\d+|(?<=\nactive-time\r\n):\d+"  # The value -1, for never, is compared.
     rb"|(?<=\nradix-tree-keys\r\n):\d+|(?<=\nradix-tree-nodes\r\n):\d+"
     rb"|(?:(?<=\nentries-read\r\n)|(?<=\nlag\r\n))(?::-?\d+|\$-1|_)"  # newer.py compares these two.
 )
@@ -126,7 +128,7 @@ def _agree(request: Request, ours: bytes, theirs: bytes, queued: Sequence[Reques
     if name in _SCANS:
         (our_cursor, our_part), (their_cursor, their_part) = map(_elements, (ours, theirs))
         is_whole = our_cursor == their_cursor == b"$1\r\n0\r\n"
-        size = _SCANS[name]
+        size = 1 if b"NOVALUES" in request.data.upper() else _SCANS[name]
         return not is_whole or _sorted(our_part, size) == _sorted(
             _unsigned_zeros(request, their_part), size
         )
@@ -176,20 +178,47 @@ def _is_earlier(request: Request, ours: bytes, theirs: bytes) -> bool:
     is_chosen = theirs[:1] == _ERROR and request.name.startswith("GEORADIUSBYMEMBER")
     if ours[:1] != _ERROR or not (is_about_state or is_chosen):
         return False
-    parser = RequestParser(KEY_BYTES_MAX)
-    parser.feed(request.data)
-    argv = parser.take()[-1]
-    assert not isinstance(argv, KVError)
     try:
-        validate(argv)
+        validate(_arguments(request))
     except BadRequestError:
         return True
     return False
 
 
+def _arguments(request: Request) -> Argv:
+    parser = RequestParser(KEY_BYTES_MAX)
+    parser.feed(request.data)
+    argv = parser.take()[-1]
+    assert not isinstance(argv, KVError)
+    return argv
+
+
 def _is_careful_restore(request: Request, ours: bytes, theirs: bytes) -> bool:
     """Return whether RESTORE refused an overflowing TTL. Redis accepts it and deletes the key."""
     return request.name == "RESTORE" and b"invalid expire time" in ours
+
+
+def _is_older_dump(request: Request, ours: bytes, theirs: bytes) -> bool:
+    """Return whether two dumps differ only in their trailer: the version and the checksum."""
+    is_dump = request.name in {"DUMP", "FUNCTION"} and ours[-12:-10] == b"\x0a\x00"
+    return is_dump and ours[:-12] == theirs[:-12]
+
+
+def _is_odd_cursor(request: Request, ours: bytes, theirs: bytes) -> bool:
+    """Return whether one server rejected a cursor that is not a plain number."""
+    if request.name not in _SCANS or b"-ERR invalid cursor\r\n" not in (ours, theirs):
+        return False
+    return not _arguments(request)[1 if request.name == "SCAN" else 2].isdigit()
+
+
+def _lacks_sanitize_flag(request: Request, ours: bytes, theirs: bytes) -> bool:
+    """Return whether two descriptions of users differ only in the flag sanitize-payload."""
+    if request.name != "ACL":
+        return False
+    our_words, their_words = (
+        re.sub(rb"[$*~]\d+\r\n|sanitize-payload", b"", reply).split() for reply in (ours, theirs)
+    )
+    return b"sanitize-payload" in theirs and our_words == their_words
 
 
 def _is_short_table(request: Request, ours: bytes, theirs: bytes) -> bool:
@@ -220,7 +249,9 @@ INTENDED_DIFFERENCES: Final[Mapping[str, Callable[[Request, bytes, bytes], bool]
     "Decimal numbers": _is_rounded,
     "Negative zero": _is_zero,
     "Requests with two mistakes": _is_earlier,
-    "DUMP and RESTORE": _is_careful_restore,
+    "DUMP and RESTORE": lambda *case: _is_careful_restore(*case) or _is_older_dump(*case),
+    "Cursors": _is_odd_cursor,
+    "ACL LIST": _lacks_sanitize_flag,
     "COMMAND INFO": _is_short_table,
     "Limits": lambda _, ours, theirs: ours[:1] == _ERROR and ours.endswith(b"at most\r\n"),
 }

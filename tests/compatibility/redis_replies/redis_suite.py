@@ -1,7 +1,7 @@
 """Runs Redis' own test suite against this store, and prints the tests that fail.
 
     apt-get source redis                                                 # 7.0; also install tclsh
-    python -m tests.compatibility.redis_replies.redis_suite redis-7.0.15 [type/hash ...]
+    python -m tests.compatibility.redis_replies.redis_suite redis-7.4.7 [type/hash ...]
 
 The suite skips the tests that can't run against an external server. ``_LEFT_OUT`` skips some more.
 """

@@ -3,7 +3,7 @@
     python -m tests.compatibility.redis_replies --seeds 0-1000
     python -m tests.compatibility.redis_replies --record    # saves Redis' replies for the tests
 
-This uses the ``redis-server`` on the path, which should be 7.0.15. Record again after changing
+This uses the ``redis-server`` on the path, which must be 7.4. Record again after changing
 ``chosen.txt`` or adding commands.
 """
 
@@ -18,9 +18,16 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
+from kvstore.version import REDIS_VERSION
 from tests.compatibility.redis_replies.comparison import Difference, first_difference, shrink
 from tests.compatibility.redis_replies.histories import History, HistoryGenerator, Request, chosen
-from tests.compatibility.redis_replies.servers import Address, our_server, play, redis_server
+from tests.compatibility.redis_replies.servers import (
+    Address,
+    has_reported_redis,
+    our_server,
+    play,
+    redis_server,
+)
 
 RECORDING: Final = Path(__file__).with_name("redis.jsonl.xz")
 RECORDED_SEEDS: Final = range(250)
@@ -91,6 +98,8 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--record", action="store_true", help="write the recording anew")
     parser.add_argument("--seeds", default="0-100", help="FIRST-LAST of random histories")
     options = parser.parse_args(argv)
+    if not has_reported_redis():
+        parser.error(f"put the redis-server of Redis {REDIS_VERSION} first on the path")
     first, last = map(int, options.seeds.split("-"))
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import shutil
 import socket
+import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final, Self
 
+import pytest
+
 from kvstore.protocol.resp import encode_request
+from kvstore.version import REDIS_VERSION
 from raft.util.clock import REAL_CLOCK
 from tests.compatibility.redis_replies.histories import History, Request
 from tests.support.in_process.prompt_node import PromptNode, serving
@@ -34,6 +39,19 @@ def redis_server(directory: Path) -> Iterator[Address]:
     """Start a Redis and yield its address. Raise FileNotFoundError if it is not installed."""
     with real_redis(directory) as port:
         yield "127.0.0.1", port
+
+
+def has_reported_redis() -> bool:
+    """Whether the ``redis-server`` on the path is of the release that this store reports."""
+    if not shutil.which("redis-server"):
+        return False
+    banner = subprocess.run(["redis-server", "--version"], capture_output=True, check=True).stdout
+    return f" v={REDIS_VERSION.rpartition('.')[0]}.".encode() in banner
+
+
+needs_reported_redis = pytest.mark.skipif(
+    not has_reported_redis(), reason=f"the redis-server on the path is not {REDIS_VERSION}"
+)
 
 
 class Connection:

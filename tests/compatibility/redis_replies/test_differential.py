@@ -1,4 +1,4 @@
-"""This store and Redis 7.0.15 give the same replies, byte for byte."""
+"""This store and Redis 7.4.7 give the same replies, byte for byte."""
 
 from __future__ import annotations
 
@@ -18,7 +18,13 @@ from tests.compatibility.redis_replies.comparison import (
 )
 from tests.compatibility.redis_replies.histories import History, Request, chosen
 from tests.compatibility.redis_replies.runner import compare, random_histories, recorded
-from tests.compatibility.redis_replies.servers import Address, our_server, play, redis_server
+from tests.compatibility.redis_replies.servers import (
+    Address,
+    needs_reported_redis,
+    our_server,
+    play,
+    redis_server,
+)
 from tests.support.program import ROOT
 from tests.support.sampling import sample
 
@@ -79,27 +85,25 @@ def test_every_comparison_scenario_has_recorded_replies_from_redis() -> None:
     assert [history.title for history in chosen() if titles.get(history.title) != history] == []
 
 
-def assert_same_replies(histories: Iterable[History], ours: Address, redis: Address) -> None:
-    differences = (compare(history, ours, redis) for history in histories)
-
-    found = [difference for difference in differences if difference]
-    assert not found, show(found[:5])
-
-
-@needs_redis
 @pytest.mark.proof
-def test_replies_to_handwritten_requests_match_a_live_redis(ours: Address, redis: Address) -> None:
-    assert_same_replies(chosen(), ours, redis)
+def test_replies_to_all_handwritten_requests_match_the_recording(ours: Address) -> None:
+    replies = {history.title: theirs for history, theirs in recorded()}
+
+    found = [first_difference(each, play(each, ours), replies[each.title]) for each in chosen()]
+
+    assert not any(found), show([*filter(None, found)][:5])
 
 
-@needs_redis
+@needs_reported_redis
 @pytest.mark.proof
 @pytest.mark.parametrize("first", sample(range(10_000, 10_510, 30), every=17, offset=6))
 def test_replies_to_random_requests_match_a_live_redis(
     ours: Address, redis: Address, first: int
 ) -> None:
     """Unlike the recording, these requests are generated from the current command table."""
-    assert_same_replies(random_histories(range(first, first + 30)), ours, redis)
+    found = [compare(each, ours, redis) for each in random_histories(range(first, first + 30))]
+
+    assert not any(found), show([*filter(None, found)][:5])
 
 
 @needs_redis

@@ -51,6 +51,7 @@ def _without_times(content: RdbValue) -> RdbValue:
     groups = [
         group._replace(
             consumers=dict.fromkeys(sorted(group.consumers), 0),
+            active_times={},
             pending=[each._replace(delivered_ms=0) for each in group.pending],
         )
         for group in content.groups

@@ -60,7 +60,7 @@ def reference_scalar(reply: Any, protocol: int) -> bytes:
     if isinstance(reply, bytes):
         return f"${len(reply)}\r\n".encode() + reply + b"\r\n"
     if isinstance(reply, Double):
-        text = format(reply, ".17g")
+        text = reply.digits().decode()
         line = f",{text}" if protocol == 3 else f"${len(text)}\r\n{text}"
     elif isinstance(reply, Verbatim):
         head = f"={len(reply) + 4}\r\ntxt:" if protocol == 3 else f"${len(reply)}\r\n"

@@ -75,6 +75,7 @@ from kvstore.protocol.replies import NULL_ARRAY, Argv, LazyReply
 from kvstore.store.commands.blocking_conditions import (
     has_wrong_destination,
     ms_until_claimable,
+    must_record_poll,
     wait_targets,
     would_block,
 )
@@ -505,6 +506,9 @@ class BlockedClients(ApplyObserver):
         up with the log first.
         """
         if not self._would_block(client, keys):
+            return client.argv
+        # The client leaves the state NEW with this pop, so it records its poll at most once.
+        if client.state is NEW and must_record_poll(keys, client.argv):
             return client.argv
         # A lagging node could block the client although an element exists. So a secondary must
         # first complete a read barrier (the state CAUGHT_UP). A primary has every write as long as

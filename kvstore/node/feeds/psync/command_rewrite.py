@@ -40,11 +40,11 @@ from kvstore.store.data.engine.dirty_rows import ModifiedKeys
 from kvstore.store.data.engine.expiring_fields import ExpiringFields, next_field_expiries
 from kvstore.store.data.engine.keyspace import Keyspace
 from kvstore.store.data.engine.value_types import EXPIRING_HASH, LONG_STRING, type_of
-from kvstore.store.data.rdb.serialization import strip_field_expiries
+from kvstore.store.data.rdb.serialization import strip_active_times, strip_field_expiries
 from kvstore.store.data.rdb_value_conversion import export_value
-from kvstore.store.data.stream.consumer_groups import all_groups, find_group
+from kvstore.store.data.stream.consumer_groups import NEVER_ACTIVE, all_groups, find_group
 from kvstore.store.data.stream.delete_and_nack import parse_xackdel, parse_xdelex, parse_xnack
-from kvstore.store.data.stream.group_commands import parse_xclaim, parse_xreadgroup
+from kvstore.store.data.stream.group_commands import open_group, parse_xclaim, parse_xreadgroup
 from kvstore.store.data.stream.ids import format_id, parse_id
 from kvstore.store.data.stream.stream_commands import parse_xadd
 from kvstore.store.data.stream.stream_state import Stream, open_stream
@@ -169,7 +169,7 @@ def _recreate_key(keys: Keyspace, key: bytes) -> Argv:
     if isinstance(value, bytes) or type_of(value) is LONG_STRING:
         expiry = [] if unix_ms is None else [b"PXAT", b"%d" % unix_ms]
         return [b"SET", key, keys.string_bytes(value), *expiry]
-    dump = encode_dump(strip_field_expiries(export_value(keys, value)))
+    dump = encode_dump(strip_active_times(strip_field_expiries(export_value(keys, value))))
     return [b"RESTORE", key, b"%d" % (unix_ms or 0), dump, b"REPLACE", b"ABSTTL"]
 
 
@@ -397,9 +397,13 @@ def _rewrite_xreadgroup(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
     options = parse_xreadgroup(argv)
     assert options.group is not None
     found: list[Argv] = []
-    # A null reply leaves nothing to replicate. The XREADGROUP may still have counted as a write,
-    # because its CLAIM option updates the group's index of idle entries. Replicas don't need that
-    # index.
+    # A poll that finds nothing may have created its consumer, which has then never been active.
+    # Replicas need nothing else of it: neither the seen-time, nor the index of idle entries.
+    served = {} if reply is NULL_ARRAY else dict(reply)
+    for key in (key for key, _ in options.streams if key not in served):
+        consumer = open_group(keys, key, options.group)[1].find_consumer(options.consumer)
+        if consumer is not None and consumer.active_ms == NEVER_ACTIVE:
+            found.append([b"XGROUP", b"CREATECONSUMER", key, options.group, options.consumer])
     for key, entries in () if reply is NULL_ARRAY else reply:
         # A pending entry that was deleted from the stream is returned without fields. XREADGROUP
         # does not change such an entry's pending state, so skip it.

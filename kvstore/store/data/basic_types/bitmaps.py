@@ -21,6 +21,7 @@ from kvstore.store.data.engine.block_strings import (
 )
 from kvstore.store.data.engine.command_declaration import CommandGroup
 from kvstore.store.data.engine.keyspace import Keyspace
+from kvstore.version import REDIS_7_4_LEVEL
 
 commands: Final = CommandGroup("bitmap")
 
@@ -119,18 +120,25 @@ def _parse_bit_range(value: bytes | LongString, args: Sequence[bytes]) -> range:
     return range(start * bits, (end + 1) * bits)
 
 
+def _check_bit_range(keys: Keyspace, args: Sequence[bytes]) -> None:
+    """Reject a wrong range even if the key is missing. Below level 12, such a request succeeds."""
+    if args and keys.context.level >= REDIS_7_4_LEVEL:
+        _parse_bit_range(b"", args)
+
+
 @commands.read("BITCOUNT key [start end [BYTE|BIT]]", "2.6.0 brief")
 def bitcount(keys: Keyspace, key: bytes, args: Argv) -> Reply:
     """Counts the bits that are 1."""
+    if len(args) == 1 and keys.context.level >= REDIS_7_4_LEVEL:
+        raise syntax_error()
+    _check_bit_range(keys, args)
     value = find_string(keys, key)
     if value is None:
         return 0
     if len(args) == 1:
         raise syntax_error()
     if len(args) in (2, 3) and parse_int(args[1]) < parse_int(args[0]) < 0:
-        # Both indexes are negative, and the end is before the start. As in Redis, such a range
-        # gives 0 even if the BYTE|BIT argument is invalid.
-        return 0
+        return 0  # Both indexes are negative, and the end is before the start.
     return sum(
         _read_bitfield(data, start % 8, stop - start).bit_count()
         for start, stop, data in _chunks(keys, value, _parse_bit_range(value, args))
@@ -148,6 +156,7 @@ def parse_bitpos(argv: Argv) -> int:
 @commands.read("BITPOS key bit [start [end [BYTE|BIT]]]", "2.8.7 brief", parse_bitpos)
 def bitpos(keys: Keyspace, key: bytes, argv: Argv, bit: int) -> Reply:
     """Returns the position of the first bit that is 0 or 1, or -1."""
+    _check_bit_range(keys, argv[3:])
     value = find_string(keys, key)
     if value is None:
         return -1 if bit else 0

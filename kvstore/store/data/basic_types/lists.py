@@ -279,12 +279,12 @@ def pop(keys: Keyspace, key: bytes, argv: Argv, count: int | None) -> Reply:
 
 @commands.write(
     "BLPOP key [key ...] timeout",
-    "2.0.0 allow_oom takes noscript: RW access delete",
+    "2.0.0 allow_oom takes: RW access delete",
     check=check_timeout,
 )
 @commands.write(
     "BRPOP key [key ...] timeout",
-    "2.0.0 allow_oom takes noscript: RW access delete",
+    "2.0.0 allow_oom takes: RW access delete",
     check=check_timeout,
 )
 def bpop(keys: Keyspace, argv: Argv) -> Reply:
@@ -357,7 +357,7 @@ def parse_blmove(argv: Argv) -> tuple[bytes, bytes]:
 )
 @commands.write(
     "BLMOVE source destination LEFT|RIGHT LEFT|RIGHT timeout",
-    "6.2.0 allow_oom takes noscript: RW access delete, RW insert",
+    "6.2.0 allow_oom takes: RW access delete, RW insert",
     parse_blmove,
 )
 def lmove(keys: Keyspace, source: bytes, destination: bytes, ends: tuple[bytes, bytes]) -> Reply:
@@ -373,7 +373,7 @@ def lmove(keys: Keyspace, source: bytes, destination: bytes, ends: tuple[bytes, 
 )
 @commands.write(
     "BRPOPLPUSH source destination timeout",
-    "2.2.0 allow_oom takes noscript: RW access delete, RW insert",
+    "2.2.0 allow_oom takes: RW access delete, RW insert",
     check=check_timeout,
 )
 def rpoplpush(keys: Keyspace, source: bytes, destination: bytes) -> Reply:

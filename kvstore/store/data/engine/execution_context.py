@@ -10,10 +10,11 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple, NewType
 
+from kvstore.protocol.replies import Double, Double17
 from kvstore.protocol.subscriber_command import SubscriberChange
 from kvstore.protocol.subscription_kind import SubscriptionKind
 from kvstore.store.data.engine.local_key_state import LocalKeyState
-from kvstore.version import IDLE_TIMES_LEVEL, UNIX_EXPIRY_LEVEL
+from kvstore.version import IDLE_TIMES_LEVEL, REDIS_7_4_LEVEL, UNIX_EXPIRY_LEVEL
 
 # When a key expires, in milliseconds. A positive number comes from a TTL, and is in cluster time,
 # which does not jump when a system clock is set. An expiry that was given in Unix time, as by
@@ -77,6 +78,7 @@ class ExecutionContext:
         # Whether the idle times of pending stream entries count in cluster time, which does not
         # jump when a system clock is set. In a log below level 7, they count in Unix time.
         self.supports_idle_times = False
+        self.double: type[Double] = Double17  # the type of a score in a reply
         # ---- Maintained by the keyspaces ----
         self.revision = 0  # a counter that each write increments if it changes something
         # (revision, number of SPOPs so far that removed members at that revision). SPOP seeds its
@@ -88,6 +90,8 @@ class ExecutionContext:
         # None if keyspace notifications are off.
         self.events: list[PubSubEvent] | None = None
         self.local = LocalKeyState()
+        # Whether a script is running. Its commands enter the log only if they change something.
+        self.is_in_script = False
 
     def set_cluster_settings(self, level: int, clock_offset_ms: int) -> None:
         """Set the cluster level (feature version), and ``clock_offset_ms``.
@@ -97,6 +101,7 @@ class ExecutionContext:
         self.level, self.clock_offset_ms = level, clock_offset_ms
         self.supports_unix_expiry = level >= UNIX_EXPIRY_LEVEL
         self.supports_idle_times = level >= IDLE_TIMES_LEVEL
+        self.double = Double if level >= REDIS_7_4_LEVEL else Double17
 
     @property
     def unix_ms(self) -> int:

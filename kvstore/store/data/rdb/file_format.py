@@ -17,14 +17,20 @@ values in them are encoded by ``serialization.py``.
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Sequence
 from typing import Final
 
 from kvstore.store.data.rdb.serialization import (
     KEY_METADATA,
     ExpiringHashValue,
     HashValue,
+    RdbConsumerGroup,
     RdbReader,
     RdbValue,
+    StreamValue,
+    write_string,
+    write_time,
 )
 
 MAGIC: Final = b"REDIS0"
@@ -44,6 +50,9 @@ AUX, RESIZE_DB, EXPIRES_MS, EXPIRES_S, DATABASE, END = 250, 251, 252, 253, 254, 
 SLOT_IMPORT: Final = KEY_METADATA  # in Valkey's files, this opcode describes a slot import instead
 # The name of the RDB auxiliary field in which nodes up to level 11 save a hash's field expiries.
 FIELD_EXPIRY: Final = b"kvstore-field-expiry"
+# The name of the auxiliary field with the active-times of the next stream's consumers. Redis 7.0
+# refuses the type of stream that holds them, but every server skips an unknown auxiliary field.
+ACTIVE_TIMES: Final = b"kvstore-active-times"
 
 
 def has_rdb_magic(data: bytes) -> bool:
@@ -70,3 +79,32 @@ def with_field_expiry(key: bytes, fields: HashValue, reader: RdbReader) -> RdbVa
     except IndexError:
         raise ValueError("the expiry of hash fields is incomplete") from None
     return ExpiringHashValue((name, value, ends_ms.get(name, 0)) for name, value in fields)
+
+
+def write_active_times(key: bytes, groups: Sequence[RdbConsumerGroup]) -> bytes:
+    """Return the AUX record that precedes a stream with these groups, or b"" if it needs none."""
+    times = b"".join(
+        write_string(group.name) + write_string(consumer) + write_time(active_ms)
+        for group in groups
+        for consumer, active_ms in group.active_times.items()
+    )
+    head = bytes((AUX,)) + write_string(ACTIVE_TIMES)
+    return head + write_string(write_string(key) + times) if times else b""
+
+
+def with_active_times(key: bytes, stream: StreamValue, reader: RdbReader) -> StreamValue:
+    """Return the stream with the times that ``write_active_times`` wrote, if they are for its key.
+
+    Raises ValueError if the record is incomplete.
+    """
+    times: defaultdict[bytes, dict[bytes, int]] = defaultdict(dict)
+    try:
+        if reader.read_string() != key:
+            return stream
+        while not reader.is_at_end:
+            group, consumer = reader.read_string(), reader.read_string()
+            times[group][consumer] = reader.read_time()
+    except IndexError:
+        raise ValueError("the active-times of consumers are incomplete") from None
+    groups = [each._replace(active_times=times[each.name]) for each in stream.groups]
+    return stream._replace(groups=groups)

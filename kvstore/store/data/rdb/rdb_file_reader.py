@@ -26,6 +26,7 @@ from kvstore.store.data.rdb.serialization import (
     RdbError,
     RdbReader,
     RdbValue,
+    StreamValue,
     UnknownTypeError,
     UnsupportedTypeError,
     read_value,
@@ -197,6 +198,7 @@ class RdbParser:
         # when it wrote the file.
         self._importing_slots: list[tuple[int, int]] = []
         self._field_expiry = b""  # the expiries of the next key's hash fields, if it has any
+        self._active_times = b""  # likewise for the consumers of a stream
 
     @property
     def offset(self) -> int:
@@ -213,14 +215,14 @@ class RdbParser:
                     # resuming. Now skip ahead to ``start``, the offset at which the caller wants to
                     # resume.
                     reader.at, number, expires_ms = start, database, 0
-                    self._field_expiry = b""
+                    self._field_expiry = self._active_times = b""
                 elif code < rdb.FIRST_OPCODE:
                     key = reader.read_string()
                     content = self._read_content(code, key)
                     dropped = frozenset(reader.dropped)
                     reader.dropped.clear()
                     yield Record(reader.at, number, key, content, expires_ms, dropped)
-                    expires_ms, self._field_expiry = 0, b""
+                    expires_ms, self._field_expiry, self._active_times = 0, b"", b""
                 elif code == rdb.DATABASE:
                     number = reader.read_length()
                 elif code == rdb.EXPIRES_MS:
@@ -257,6 +259,9 @@ class RdbParser:
         if self._field_expiry and isinstance(content, HashValue):
             expiries = RdbReader(self._field_expiry, sys.maxsize)
             content = rdb.with_field_expiry(key, content, expiries)
+        if self._active_times and isinstance(content, StreamValue):
+            times = RdbReader(self._active_times, sys.maxsize)
+            content = rdb.with_active_times(key, content, times)
         is_empty = isinstance(content, list) and not content
         return EMPTY if is_empty else content
 
@@ -275,6 +280,8 @@ class RdbParser:
             name, value = reader.read_strings(2)
             if name == rdb.FIELD_EXPIRY:
                 self._field_expiry = value
+            elif name == rdb.ACTIVE_TIMES:
+                self._active_times = value
         elif code == rdb.MODULE:
             reader.read_length()
             skip_module(reader)

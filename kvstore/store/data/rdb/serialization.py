@@ -2,7 +2,7 @@
 
 Rule 1: this module reads every encoding that Redis 2 to 8 and Valkey up to 9 have written. It
 writes the simplest encoding that Redis 7.0 reads, since Redis re-encodes what it loads anyway. Only
-hashes with expiring fields need Redis 7.4.
+hashes with expiring fields need Redis 7.4, and streams with active-times Redis 7.2.
 
 Rule 2: this module knows no keys and no commands. ``kvstore/store/data/dump.py`` puts values into the
 store.
@@ -18,7 +18,7 @@ Source: the encodings were derived from dumps of Redis 6.2, 7.0, 8.6 and 8.8, an
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from math import isnan
 from mmap import mmap
@@ -100,6 +100,8 @@ class RdbConsumerGroup(NamedTuple):
     entries_read: int | None  # None if unknown
     consumers: dict[bytes, int]  # each consumer's seen-time, in Unix ms
     pending: list[RdbPendingEntry]  # sorted by id
+    # The active-times that differ from the consumer's seen-time, in Unix ms. -1 means never.
+    active_times: Mapping[bytes, int] = {}
 
 
 class StreamValue(NamedTuple):
@@ -110,6 +112,10 @@ class StreamValue(NamedTuple):
     deleted_id_max: StreamId
     entries_added: int
     groups: list[RdbConsumerGroup]
+
+    @property
+    def has_active_times(self) -> bool:
+        return any(group.active_times for group in self.groups)
 
 
 RdbValue = (
@@ -122,11 +128,19 @@ def canonical_form(content: RdbValue) -> RdbValue:
 
     Unordered elements are sorted. An ``ExpiringHashValue`` without any expiry becomes a
     ``HashValue``: Redis still dumps a hash with the expiring type after its last expiry is removed.
+    Active-times are dropped, because not every server keeps them.
     """
     if isinstance(content, ExpiringHashValue) and not any(end for _, _, end in content):
         content = HashValue((field, value) for field, value, _ in content)
     if isinstance(content, SetValue | HashValue | ExpiringHashValue | SortedSetValue):
         return type(content)(sorted(content))  # type: ignore[arg-type]
+    return strip_active_times(content)
+
+
+def strip_active_times(content: RdbValue) -> RdbValue:
+    """The value without the active-times of consumers, which Redis 7.0 lacks."""
+    if isinstance(content, StreamValue) and content.has_active_times:
+        return content._replace(groups=[each._replace(active_times={}) for each in content.groups])
     return content
 
 
@@ -187,6 +201,11 @@ class RdbReader:
     def read_uint(self, size_bytes: int) -> int:
         """Read a little-endian unsigned integer."""
         return int.from_bytes(self.take(size_bytes), "little")
+
+    def read_time(self) -> int:
+        """Read a Unix time in milliseconds, or -1."""
+        time_ms = self.read_uint(8)
+        return -1 if time_ms == _UNKNOWN else time_ms
 
     def read_length(self) -> int:
         first = self.data[self.at]
@@ -645,14 +664,14 @@ def _read_group(reader: RdbReader, version: int) -> RdbConsumerGroup:
         entry_id = reader.read_raw_stream_id()
         delivered[entry_id] = reader.read_uint(8), _check_counter_overflow(reader.read_length())
     consumers: dict[bytes, int] = {}
-    pending = []
+    pending, active_times = [], {}
     for number in range(1, reader.read_length() + 1):
         consumer = reader.read_string()
         consumers[consumer] = reader.read_uint(8)
         if len(consumers) < number:
             raise ValueError
-        if version >= 3:
-            reader.read_uint(8)  # skip the consumer's active-time
+        if version >= 3 and (active_ms := reader.read_time()) != consumers[consumer]:
+            active_times[consumer] = active_ms
         for _ in range(reader.read_length()):
             entry_id = reader.read_raw_stream_id()
             pending.append(RdbPendingEntry(entry_id, *delivered.pop(entry_id), consumer))
@@ -665,7 +684,7 @@ def _read_group(reader: RdbReader, version: int) -> RdbConsumerGroup:
     if delivered:
         raise ValueError
     known = None if entries_read == _UNKNOWN else _check_counter_overflow(entries_read)
-    return RdbConsumerGroup(name, last_id, known, consumers, sorted(pending))
+    return RdbConsumerGroup(name, last_id, known, consumers, sorted(pending), active_times)
 
 
 # The reader for each RDB type code. Type 22 is Valkey 9's hash with expiring fields.
@@ -794,7 +813,8 @@ def write_stream_pieces(
     ``stream.entries`` is ignored. The ``count`` entries come from ``entries`` instead, so that they
     need not all be in memory.
     """
-    yield b"\x13" + write_length(-(-count // _NODE_ENTRIES))
+    has_active_times = stream.has_active_times
+    yield (b"\x15" if has_active_times else b"\x13") + write_length(-(-count // _NODE_ENTRIES))
     left, first_id = iter(entries), 0
     while node := [*islice(left, _NODE_ENTRIES)]:
         first_id = first_id or node[0][0]
@@ -806,7 +826,12 @@ def write_stream_pieces(
         yield _write_stream_id(entry_id)
     yield write_length(stream.entries_added) + write_length(len(stream.groups))
     for group in stream.groups:
-        yield from _serialize_consumer_group(group)
+        yield from _serialize_consumer_group(group, has_active_times)
+
+
+def write_time(time_ms: int) -> bytes:
+    """Encode a Unix time in milliseconds, or -1."""
+    return (time_ms & _HALF).to_bytes(8, "little")
 
 
 def _write_raw_stream_id(entry_id: StreamId) -> bytes:
@@ -839,7 +864,7 @@ def _stream_node_elements(entries: Sequence[StreamEntry]) -> Iterator[bytes | in
         yield len(elements) + 3
 
 
-def _serialize_consumer_group(group: RdbConsumerGroup) -> Iterator[bytes]:
+def _serialize_consumer_group(group: RdbConsumerGroup, has_active_times: bool) -> Iterator[bytes]:
     yield write_string(group.name) + _write_stream_id(group.last_id)
     entries_read = _UNKNOWN if group.entries_read is None else group.entries_read
     yield write_length(entries_read) + write_length(len(group.pending))
@@ -850,5 +875,8 @@ def _serialize_consumer_group(group: RdbConsumerGroup) -> Iterator[bytes]:
         yield write_length(pending.deliveries)
     yield write_length(len(ids))
     for consumer, its_ids in ids.items():
-        yield write_string(consumer) + group.consumers[consumer].to_bytes(8, "little")
+        seen_ms = group.consumers[consumer]
+        yield write_string(consumer) + write_time(seen_ms)
+        if has_active_times:
+            yield write_time(group.active_times.get(consumer, seen_ms))
         yield write_length(len(its_ids)) + b"".join(its_ids)

@@ -5,7 +5,7 @@ is followed by the fields shown:
 
     letter  rest of the name         value
     g       group name               group number, last delivered id, entries read
-    c       group, consumer name     consumer number, when it was last seen
+    c       group, consumer name     consumer number, seen-time, and active-time if it differs
     n       number                   the name of the group or consumer with that number
     p       group, id                a pending entry: its consumer, delivery time and count
     o       consumer, id             nothing: an index of each consumer's pending entries
@@ -46,7 +46,7 @@ from kvstore.store.data.stream.ids import (
     unpack_ints,
 )
 from kvstore.store.data.stream.stream_state import Stream
-from kvstore.version import REDIS_8_8_LEVEL, STREAM_CLAIMS_LEVEL
+from kvstore.version import REDIS_7_4_LEVEL, REDIS_8_8_LEVEL, STREAM_CLAIMS_LEVEL
 
 _GROUP_ROW: Final = b"g"
 _CONSUMER_ROW: Final = b"c"
@@ -57,6 +57,7 @@ _IDLE_ROW: Final = b"t"
 
 # The owner of the pending entries that XNACK has released. Real consumers are numbered from 1.
 NO_CONSUMER: Final = 0
+NEVER_ACTIVE: Final = -1  # the active-time of a consumer that has got no entry yet; stored as 0
 
 # This offset is added to a cluster time before it is stored, to tell it from the Unix times in
 # older data. Those fit in 64 bits, and a time with this offset never does.
@@ -69,7 +70,8 @@ class Consumer(NamedTuple):
 
     name: bytes
     number: int
-    seen_ms: int  # when the consumer was last seen, in Unix time
+    seen_ms: int  # when the consumer last tried to read or claim, in Unix time
+    active_ms: int  # when it last got a pending entry, or NEVER_ACTIVE
 
 
 class PendingEntry(NamedTuple):
@@ -134,16 +136,24 @@ class ConsumerGroup:
         return None if value is None else self._decode_consumer(name, value)
 
     def _decode_consumer(self, name: bytes, value: bytes) -> Consumer:
-        number, time = unpack_ints(value)
-        return Consumer(name, number, self._unix_ms(time))
+        number, seen, *active = unpack_ints(value)
+        seen_ms = self._unix_ms(seen)
+        if not active:
+            return Consumer(name, number, seen_ms, seen_ms)
+        return Consumer(
+            name, number, seen_ms, self._unix_ms(*active) if active[0] else NEVER_ACTIVE
+        )
 
     def consumer_name(self, consumer: int) -> bytes:
         """The name of the consumer with this number."""
         return self.rows.get(_NUMBER_ROW + pack_int(consumer)) or b""
 
-    def touch_consumer(self, name: bytes, seen_ms: int) -> tuple[int, bool]:
+    def touch_consumer(
+        self, name: bytes, seen_ms: int, active_ms: int | None = None
+    ) -> tuple[int, bool]:
         """Record when a consumer was last seen, and create the consumer if needed.
 
+        Without ``active_ms``, its active-time stays. Below level 12, it has none but its seen-time.
         Return its number, and whether it is new.
         """
         row = self._consumer_row_key(name)
@@ -152,7 +162,12 @@ class ConsumerGroup:
             number = _allocate_group_or_consumer_id(self.rows, name)
         else:
             (number,) = unpack_ints(_first_int(known))
-        self.rows.exchange(row, pack_int(number) + self._pack_time(seen_ms))
+        value = pack_int(number) + self._pack_time(seen_ms)
+        if active_ms != seen_ms and self.context.level >= REDIS_7_4_LEVEL:
+            if active_ms is None:
+                active_ms = self._decode_consumer(name, known).active_ms if known else NEVER_ACTIVE
+            value += pack_int(0) if active_ms == NEVER_ACTIVE else self._pack_time(active_ms)
+        self.rows.exchange(row, value)
         return number, known is None
 
     def remove_consumer(self, consumer: Consumer) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from itertools import islice
@@ -20,6 +20,7 @@ from kvstore.protocol.arguments import (
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, MapReply, Reply
 from kvstore.protocol.subcommand_spec import Subcommand, SubcommandTable
 from kvstore.store.data.engine.command_declaration import CommandGroup
+from kvstore.store.data.engine.execution_context import ExecutionContext
 from kvstore.store.data.engine.keyspace import Keyspace
 from kvstore.store.data.stream.consumer_groups import (
     NO_CONSUMER,
@@ -46,7 +47,7 @@ from kvstore.store.data.stream.stream_commands import (
     xread_keys,
 )
 from kvstore.store.data.stream.stream_state import Stream, open_stream
-from kvstore.version import STREAM_CLAIMS_LEVEL
+from kvstore.version import REDIS_7_4_LEVEL, STREAM_CLAIMS_LEVEL
 
 commands: Final = CommandGroup("stream")
 
@@ -71,6 +72,9 @@ class GroupExistsError(BadRequestError):
 
     def __init__(self) -> None:
         super().__init__("Consumer Group name already exists")
+
+
+IN_XREADGROUP: Final = " in XREADGROUP with GROUP option"  # a ``where`` for ``open_group``
 
 
 def open_group(
@@ -225,14 +229,44 @@ _XGROUP_HANDLERS: Final[
 }
 
 
-def _touch_consumer(stream: Stream, group: ConsumerGroup, name: bytes) -> tuple[int, str]:
-    """Mark a consumer as seen now, and create it if needed.
+def _touch_consumer(
+    stream: Stream, group: ConsumerGroup, name: bytes, *, is_active: bool
+) -> tuple[int, str]:
+    """Mark a consumer as seen now, and create it if needed. It is active if it gets an entry.
 
     Return (the consumer's numeric id, the keyspace event to emit). The event is "" unless the
     consumer is new.
     """
-    number, is_new = group.touch_consumer(name, stream.now_ms)
+    now_ms = stream.now_ms
+    number, is_new = group.touch_consumer(name, now_ms, now_ms if is_active else None)
     return number, "xgroup-createconsumer" if is_new else ""
+
+
+# ---- Polls that find nothing -------------------------------------------------------------------
+
+# A blocking XREADGROUP or a script that finds nothing needs no log entry, except to record that its
+# consumer was seen. So it does that only once in this time.
+SEEN_REFRESH_MS: Final = 10_000
+
+
+def is_seen_time_due(stream: Stream, group: ConsumerGroup, name: bytes) -> bool:
+    """Whether a poll by this consumer is worth a log entry even if it finds nothing."""
+    if stream.context.level < REDIS_7_4_LEVEL:
+        return False
+    consumer = group.find_consumer(name)
+    return consumer is None or stream.now_ms - consumer.seen_ms >= SEEN_REFRESH_MS
+
+
+def _record_empty_poll(
+    context: ExecutionContext, polled: Sequence[tuple[Stream, ConsumerGroup]], name: bytes
+) -> None:
+    """Mark a consumer as seen in the groups that had nothing for it. Call this last in a command."""
+    if context.level < REDIS_7_4_LEVEL:
+        return
+    is_logged = not context.is_in_script or context.revision
+    if is_logged or any(is_seen_time_due(stream, group, name) for stream, group in polled):
+        for stream, group in polled:
+            stream.save(_touch_consumer(stream, group, name, is_active=False)[1])
 
 
 # ---- Reading as a consumer ---------------------------------------------------------------------
@@ -251,11 +285,12 @@ def _parse_xreadgroup_start_id(text: bytes) -> int:
 
     Any other id asks for the consumer's pending entries after that id.
     """
-    if text == b"$":
+    if text in {b"$", b"+"}:
+        sign = text.decode()
         raise BadRequestError(
-            "The $ ID is meaningless in the context of XREADGROUP: you want to read the history of "
-            "this consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID "
-            "would just return an empty result set."
+            f"The {sign} ID is meaningless in the context of XREADGROUP: you want to read the history "
+            "of this consumer by specifying a proper ID, or use the > ID to get new messages. The "
+            f"{sign} ID would just return an empty result set."
         )
     return ID_MAX if text == b">" else parse_id(text)
 
@@ -275,11 +310,10 @@ def xreadgroup(keys: Keyspace, options: XreadOptions) -> Reply:
     outside this function, which the node calls again when there is data.
     """
     assert options.group is not None
-    where = " in XREADGROUP with GROUP option"
     opened = {}
     for key, _ in options.streams:
-        opened[key] = open_group(keys, key, options.group, where)
-    found = MapReply()
+        opened[key] = open_group(keys, key, options.group, IN_XREADGROUP)
+    found, empty = MapReply(), []
     for key, text in options.streams:  # the same key may be named twice
         stream, group = opened[key]
         number = _parse_xreadgroup_start_id(text)
@@ -288,9 +322,15 @@ def xreadgroup(keys: Keyspace, options: XreadOptions) -> Reply:
         elif options.claim_ms is not None:
             if claimed := _read_with_claim(stream, group, options, options.claim_ms):
                 found.append((key, claimed))
+            else:
+                empty.append((stream, group))
         elif entries := [*stream.entries.after(group.last_id, options.count)]:
             _deliver_new(stream, group, options, entries)
             found.append((key, entries_reply(entries)))
+        else:
+            empty.append((stream, group))
+    if empty:
+        _record_empty_poll(keys.context, empty, options.consumer)
     return found or NULL_ARRAY
 
 
@@ -298,7 +338,7 @@ def _deliver_new(
     stream: Stream, group: ConsumerGroup, options: XreadOptions, entries: Iterable[StreamEntry]
 ) -> None:
     """Deliver new entries to a consumer."""
-    consumer, event = _touch_consumer(stream, group, options.consumer)
+    consumer, event = _touch_consumer(stream, group, options.consumer, is_active=not options.no_ack)
     counts, entry_ids = EntriesReadEstimator(stream), []
     for number, _ in entries:
         counts.advance(group, number)
@@ -333,7 +373,7 @@ def _read_with_claim(
     former = [pending[number] for number in entries]
     event = ""
     if former:
-        consumer, event = _touch_consumer(stream, group, options.consumer)
+        consumer, event = _touch_consumer(stream, group, options.consumer, is_active=True)
         claimed = [
             PendingEntry(each.id, consumer, stream.now_ms, _next_delivery_count(stream, each))
             for each in former
@@ -366,7 +406,7 @@ def _redeliver_pending(
     stream: Stream, group: ConsumerGroup, options: XreadOptions, after: int
 ) -> list[Reply]:
     """Redeliver the consumer's pending entries with ids above ``after``, and return the reply."""
-    consumer, event = _touch_consumer(stream, group, options.consumer)
+    consumer, event = _touch_consumer(stream, group, options.consumer, is_active=False)
     owned = [*islice(group.pending_of(consumer, after + 1), options.count)]
     entries = [(pending, stream.entries.find(pending.id)) for pending in owned]
     again = [
@@ -590,7 +630,7 @@ class _Claim:
         """Make consumer ``name`` the owner of the claimed entries, and return XCLAIM's reply."""
         options, event = self._options, ""
         if self._taken:
-            consumer, event = _touch_consumer(self._stream, self._group, name)
+            consumer, event = _touch_consumer(self._stream, self._group, name, is_active=True)
             delivered_ms = options.delivery_time_ms(self._stream.now_ms)
             former = [pending for pending, _ in self._taken]
             taken = [
@@ -612,6 +652,8 @@ class _Claim:
         self._group.acknowledge(self.gone)
         if self or self.is_change:
             self._stream.save(event)
+        if not self._taken:
+            _record_empty_poll(self._stream.context, [(self._stream, self._group)], name)
         if options.just_ids:
             return [format_id(number) for _, (number, _) in self._taken]
         return entries_reply(entry for _, entry in self._taken)

@@ -30,6 +30,7 @@ from kvstore.store.data.stream.ids import (
     parse_range,
 )
 from kvstore.store.data.stream.stream_state import NODE_ENTRIES, Stream, open_stream
+from kvstore.version import REDIS_7_4_LEVEL
 
 commands: Final = CommandGroup("stream")
 
@@ -430,8 +431,10 @@ def _apply_read_option(argv: Argv, option: bytes, rest: Argv, options: XreadOpti
     """
     if option == b"STREAMS" and rest:
         if len(rest) % 2:
+            name, newest = ("xreadgroup", ">") if _is_xreadgroup(argv) else ("xread", "$")
             raise BadRequestError(
-                "Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified."
+                f"Unbalanced '{name}' list of streams: for each stream key an ID or '{newest}' must "
+                "be specified."
             )
         middle = len(rest) // 2
         options.streams = [*zip(rest[:middle], rest[middle:], strict=True)]
@@ -463,7 +466,7 @@ def _apply_read_option(argv: Argv, option: bytes, rest: Argv, options: XreadOpti
     wait_ms=block_ms,
 )
 def xread(keys: Keyspace, options: XreadOptions) -> Reply:
-    """Returns the entries after an id, from several streams.
+    """Returns the entries after an id, from several streams. The id + asks for the last entry.
 
     This function never blocks. With BLOCK, the node runs it again when there is data.
     """
@@ -483,6 +486,8 @@ def xread_start_id(stream: Stream, text: bytes) -> int:
     """The id after which XREAD begins. Raises BadRequestError."""
     if text == b"$":
         return stream.last_id
+    if text == b"+" and stream.context.level >= REDIS_7_4_LEVEL:
+        return stream.entries.last_id() - 1 if len(stream.entries) else stream.last_id
     if text == b">":
         raise BadRequestError(
             "The > ID can be specified only when calling XREADGROUP using the GROUP <group> "
@@ -531,6 +536,10 @@ def xsetid(keys: Keyspace, key: bytes, options: XsetidOptions) -> Reply:
     stream = open_stream(keys, key)
     if not stream.exists:
         raise BadRequestError("no such key")
+    if options.last_id < stream.last_deleted_id and keys.context.level >= REDIS_7_4_LEVEL:
+        raise BadRequestError(
+            "The ID specified in XSETID is smaller than current max_deleted_entry_id"
+        )
     last = stream.last()
     if last is not None:
         if options.last_id < last[0]:

@@ -13,6 +13,8 @@ from kvstore.protocol.subcommand_spec import Subcommand, SubcommandTable
 from kvstore.store.data.engine.command_declaration import CommandGroup
 from kvstore.store.data.engine.keyspace import Keyspace
 from kvstore.store.data.stream.consumer_groups import (
+    NEVER_ACTIVE,
+    Consumer,
     ConsumerGroup,
     EntriesReadEstimator,
     PendingEntry,
@@ -23,6 +25,7 @@ from kvstore.store.data.stream.group_commands import no_group_error
 from kvstore.store.data.stream.ids import ID_MAX, format_id
 from kvstore.store.data.stream.stream_commands import entries_reply
 from kvstore.store.data.stream.stream_state import Stream, open_stream
+from kvstore.version import REDIS_7_4_LEVEL
 
 commands: Final = CommandGroup("stream")
 
@@ -64,14 +67,19 @@ def xinfo(keys: Keyspace, argv: Argv, subcommand: bytes) -> Reply:
     group = find_group(stream, argv[3])
     if group is None:
         raise no_group_error(argv)
-    return [
-        {
-            b"name": consumer.name,
-            b"pending": group.pending_count_of(consumer.number),
-            b"idle": max(stream.now_ms - consumer.seen_ms, 0),
-        }
-        for consumer in group.consumers()
-    ]
+    return [_consumer_info(group, consumer) for consumer in group.consumers()]
+
+
+def _consumer_info(group: ConsumerGroup, consumer: Consumer) -> Reply:
+    now_ms, active_ms = group.context.unix_ms, consumer.active_ms
+    info: dict[bytes, Reply] = {
+        b"name": consumer.name,
+        b"pending": group.pending_count_of(consumer.number),
+        b"idle": max(now_ms - consumer.seen_ms, 0),
+    }
+    if group.context.level >= REDIS_7_4_LEVEL:
+        info[b"inactive"] = -1 if active_ms == NEVER_ACTIVE else max(now_ms - active_ms, 0)
+    return info
 
 
 def _group_info(group: ConsumerGroup, counts: EntriesReadEstimator) -> dict[bytes, Reply]:
@@ -131,6 +139,7 @@ def _full_group_info(
     # nacked-count is shown only if XNACK has released entries, because clients written for Redis 7
     # reject unknown fields in this reply.
     nacked = group.pending_count - sum(group.pending_count_of(c.number) for c in group.consumers())
+    has_active_times = group.context.level >= REDIS_7_4_LEVEL
     return {
         b"name": group.name,
         b"last-delivered-id": format_id(group.last_id),
@@ -151,6 +160,7 @@ def _full_group_info(
             {
                 b"name": consumer.name,
                 b"seen-time": consumer.seen_ms,
+                **({b"active-time": consumer.active_ms} if has_active_times else {}),
                 b"pel-count": group.pending_count_of(consumer.number),
                 b"pending": _consumer_pel_info(islice(group.pending_of(consumer.number), count)),
             }

@@ -22,9 +22,9 @@ from kvstore.protocol.arguments import (
     parse_pop_count,
     parse_sample_count,
     syntax_error,
+    wrong_arity,
 )
 from kvstore.protocol.replies import (
-    DOUBLE_FORMAT,
     NULL_ARRAY,
     Argv,
     Double,
@@ -44,6 +44,7 @@ from kvstore.store.data.zset.sorted_set import (
     save_sorted_set,
     with_scores,
 )
+from kvstore.version import REDIS_7_4_LEVEL
 
 commands: Final = CommandGroup("sorted-set")
 
@@ -60,28 +61,43 @@ def zcard(keys: Keyspace, key: bytes) -> Reply:
 def zscore(keys: Keyspace, key: bytes, member: bytes) -> Reply:
     """Returns the score of a member, or null."""
     score = open_sorted_set(keys, key).score(member)
-    return None if score is None else Double(score)
+    return None if score is None else keys.context.double(score)
 
 
 @commands.read("ZMSCORE key member [member ...]", "6.2.0 fast")
 def zmscore(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     """Returns the scores of several members."""
     scores = open_sorted_set(keys, key).scores_of(names)
-    return [None if score is None else Double(score) for score in scores]
+    return [None if score is None else keys.context.double(score) for score in scores]
 
 
-@commands.read("ZRANK key member", "2.0.0 fast")
-def zrank(keys: Keyspace, key: bytes, member: bytes) -> Reply:
-    """Returns how many members rank below this one, or null if it does not exist."""
-    return open_sorted_set(keys, key).rank(member)
+def parse_zrank(argv: Argv) -> bool:
+    """Return whether ZRANK or ZREVRANK has WITHSCORE. Raises BadRequestError."""
+    if len(argv) > 4:
+        raise wrong_arity(argv[0].decode().lower())
+    if len(argv) == 4 and argv[3].upper() != b"WITHSCORE":
+        raise syntax_error()
+    return len(argv) == 4
 
 
-@commands.read("ZREVRANK key member", "2.0.0 fast")
-def zrevrank(keys: Keyspace, key: bytes, member: bytes) -> Reply:
-    """Returns how many members rank above this one, or null if it does not exist."""
+def _zrank_level(argv: Argv) -> int:
+    return REDIS_7_4_LEVEL if len(argv) > 3 else 1
+
+
+@commands.read("ZRANK key member [WITHSCORE]", "2.0.0 fast", parse_zrank, level_of=_zrank_level)
+@commands.read("ZREVRANK key member [WITHSCORE]", "2.0.0 fast", parse_zrank, level_of=_zrank_level)
+def zrank(keys: Keyspace, key: bytes, member: bytes, argv: Argv, has_score: bool) -> Reply:
+    """Returns how many members rank below this one, or null if it does not exist.
+
+    ZREVRANK: Returns how many members rank above this one, or null if it does not exist.
+    """
     members = open_sorted_set(keys, key)
     rank = members.rank(member)
-    return None if rank is None else len(members) - 1 - rank
+    if rank is None:
+        return NULL_ARRAY if has_score else None
+    if argv[0].upper() == b"ZREVRANK":
+        rank = len(members) - 1 - rank
+    return [rank, zscore(keys, key, member)] if has_score else rank
 
 
 def parse_zrandmember(argv: Argv) -> tuple[int | None, bool]:
@@ -98,7 +114,7 @@ def zrandmember(keys: Keyspace, key: bytes, parsed: tuple[int | None, bool]) -> 
     # then returns the highest score first.
     drawn = members.at_ranks(reversed(ranks))
     if has_scores:
-        return with_scores(drawn)
+        return with_scores(keys, drawn)
     names = [name for name, _ in drawn]
     return names if count is not None else names[0] if names else None
 
@@ -111,7 +127,8 @@ def zscan(keys: Keyspace, argv: Argv) -> Reply:
     """
     cursor, pairs = scan_collection(open_sorted_set(keys, argv[1]), argv)
     # ZSCAN returns scores as strings, even in RESP3.
-    return [cursor, concatenated([(member, DOUBLE_FORMAT % score) for member, score in pairs])]
+    double = keys.context.double
+    return [cursor, concatenated([(member, double(score).digits()) for member, score in pairs])]
 
 
 # ---- Adding ------------------------------------------------------------------------------------
@@ -222,7 +239,7 @@ def zadd(keys: Keyspace, key: bytes, addition: ZaddArgs) -> Reply:
     if changed:
         save_sorted_set(keys, key, members, "zincr" if does_sum else "zadd")
     if does_sum:
-        return None if score is None else Double(score)
+        return None if score is None else keys.context.double(score)
     return changed if b"CH" in flags else added
 
 
@@ -245,7 +262,7 @@ def _pop_first(keys: Keyspace, key: bytes, members: SortedSet) -> tuple[bytes, D
     """Remove and return the member with the lowest score. The sorted set must not be empty."""
     member, score = members.pop_first()
     save_sorted_set(keys, key, members, "zpopmin")
-    return member, Double(score)
+    return member, keys.context.double(score)
 
 
 def _pop(keys: Keyspace, key: bytes, end: bytes, count: int) -> Pairs:
@@ -259,7 +276,7 @@ def _pop(keys: Keyspace, key: bytes, end: bytes, count: int) -> Pairs:
     start = len(members) - count if end == b"MAX" else 0
     popped = members.pop_range(start, start + count)
     save_sorted_set(keys, key, members, f"zpop{end.decode().lower()}")
-    return with_scores(popped if end == b"MIN" else popped[::-1])
+    return with_scores(keys, popped if end == b"MIN" else popped[::-1])
 
 
 @commands.write(
@@ -323,12 +340,12 @@ def zmpop(keys: Keyspace, pop: MultiPop) -> Reply:
 
 @commands.write(
     "BZPOPMIN key [key ...] timeout",
-    "5.0.0 fast allow_oom takes noscript: RW access delete",
+    "5.0.0 fast allow_oom takes: RW access delete",
     check=check_timeout,
 )
 @commands.write(
     "BZPOPMAX key [key ...] timeout",
-    "5.0.0 fast allow_oom takes noscript: RW access delete",
+    "5.0.0 fast allow_oom takes: RW access delete",
     check=check_timeout,
 )
 def bzpop(keys: Keyspace, argv: Argv) -> Reply:

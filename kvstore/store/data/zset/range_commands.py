@@ -198,7 +198,7 @@ def zrange(keys: Keyspace, key: bytes, query: RangeQuery) -> Reply:
 
     def read(start: int, stop: int) -> Reply:
         if query.has_scores:
-            return with_scores(_read_ranks(members.slice, ranks[start:stop]))
+            return with_scores(keys, _read_ranks(members.slice, ranks[start:stop]))
         return _read_ranks(members.members_between, ranks[start:stop])
 
     return keys.blocks.build_reply(read(*step) for step in keys.blocks.chunk_ranges(len(ranks)))

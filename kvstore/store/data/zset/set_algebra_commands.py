@@ -241,7 +241,7 @@ def zcombine(keys: Keyspace, operation: CombineArgs) -> Reply:
     ZDIFF: Returns the members of the first sorted set that no other has.
     """
     found = keys.blocks.sort_items(_combine(keys, operation), itemgetter(1, 0))
-    return with_scores(found) if operation.has_scores else [member for member, _ in found]
+    return with_scores(keys, found) if operation.has_scores else [member for member, _ in found]
 
 
 @commands.write(

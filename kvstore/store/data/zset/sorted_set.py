@@ -15,7 +15,7 @@ from itertools import chain, repeat
 from operator import add, itemgetter, neg
 from typing import Final
 
-from kvstore.protocol.replies import Double, Pairs, concatenated
+from kvstore.protocol.replies import Pairs, concatenated
 from kvstore.store.data.engine.block_constants import FEW_NAMES_MAX
 from kvstore.store.data.engine.block_map import BlockMap
 from kvstore.store.data.engine.blocks import Blocks
@@ -341,9 +341,10 @@ def store_sorted_set(
     return len(members)
 
 
-def with_scores(members: Iterable[ScoredMember]) -> Pairs:
+def with_scores(keys: Keyspace, members: Iterable[ScoredMember]) -> Pairs:
     """The members and scores as a WITHSCORES reply."""
-    return Pairs([(member, Double(score)) for member, score in members])
+    double = keys.context.double
+    return Pairs([(member, double(score)) for member, score in members])
 
 
 def _decode_order_names(names: Sequence[bytes]) -> list[ScoredMember]:

@@ -204,7 +204,7 @@ def test_acl_user_may_do_exactly_what_its_rules_allow(server: TCPServer):
     ann = client(server, "ann", "pw")
     assert ann.set("a:1", "x")
     assert ann.get("a:1") == "x"
-    with pytest.raises(redis.exceptions.NoPermissionError, match="one of the keys"):
+    with pytest.raises(redis.exceptions.NoPermissionError, match="access a key"):
         ann.get("b")
     with pytest.raises(redis.exceptions.NoPermissionError, match="'incrby' command"):
         ann.incr("a:2")

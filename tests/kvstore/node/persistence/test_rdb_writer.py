@@ -63,6 +63,20 @@ def _records(path: Path) -> list[Record]:
         return [*read_records(data, 0, 0)]
 
 
+@pytest.mark.parametrize("entries_count", [1, 2000])
+def test_rdb_file_keeps_active_times_in_a_form_that_redis_7_0_skips(
+    store: KeyValueStore, db: StateDb, tmp_path: Path, entries_count: int
+) -> None:
+    write_lines(store, *["XADD s * field value"] * entries_count, "XGROUP CREATE s g 0")
+    write_lines(store, "XGROUP CREATECONSUMER s g new", "PEXPIRE s 9000")
+
+    (record,) = _written(store, db, tmp_path)
+
+    assert record.content == export_value(store.keys, store.keys.peek(b"s"))
+    assert record.content.groups[0].active_times == {b"new": -1}
+    assert b"\x13\x01s" in (tmp_path / "dump.rdb").read_bytes()  # the stream type of Redis 7.0
+
+
 def test_rdb_file_has_each_key_with_its_database_and_expiry(
     store: KeyValueStore, db: StateDb, tmp_path: Path
 ) -> None:

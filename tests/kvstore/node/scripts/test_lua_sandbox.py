@@ -123,11 +123,11 @@ def test_script_can_pass_thousands_of_arguments_to_a_command(
     assert run(sandbox, code + call) == reply
 
 
-def test_redis_call_formats_number_arguments_with_17_digits(sandbox: Sandbox) -> None:
+def test_redis_call_formats_number_arguments_with_the_fewest_digits(sandbox: Sandbox) -> None:
     code = "return redis.call('echo', 1, 1.5, 2^53, 1e20, -0.1)"
 
     args = run(sandbox, code).split()[2::2]
-    assert args == ["echo", "1", "1.5", "9007199254740992", "1e+20", "-0.10000000000000001"]
+    assert args == ["echo", "1", "1.5", "9007199254740992", "1e+20", "-0.1"]
 
 
 def test_script_returns_resp3_types_to_a_resp3_client(sandbox: Sandbox) -> None:

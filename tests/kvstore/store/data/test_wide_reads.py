@@ -66,9 +66,7 @@ def test_zrange_and_zscan_return_the_exact_scores(lowest: float, size: int) -> N
     assert read(store, b"ZRANGE", b"z", b"0", b"-1", b"WITHSCORES") == ordered
     assert read(store, b"ZREVRANGE", b"z", b"0", b"-1") == [name for name, _ in ordered[::-1]]
     _, flat = read(store, b"ZSCAN", b"z", b"0", b"COUNT", b"1000")
-    assert dict(zip(flat[::2], flat[1::2], strict=True)) == {
-        name: b"%.17g" % score for name, score in ordered
-    }
+    assert dict(zip(flat[::2], map(float, flat[1::2]), strict=True)) == dict(ordered)
 
 
 @pytest.mark.parametrize("size", SIZES)

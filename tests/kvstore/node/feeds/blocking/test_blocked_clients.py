@@ -100,17 +100,20 @@ def test_each_blocking_command_wakes_with_the_newly_added_element(
     client.expect(reply)
 
 
+NO_GROUP = "-NOGROUP No such key 's' or consumer group 'g' in XREADGROUP with GROUP option"
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "reply"),
     [
         ("XADD s 1-1 f v", "*1"),
-        ("DEL s", "-UNBLOCKED the stream key no longer exists"),
-        ("SET s x", "-UNBLOCKED the stream key no longer exists"),
-        ("FLUSHALL", "-UNBLOCKED the stream key no longer exists"),
+        ("DEL s", NO_GROUP),
+        ("SET s x", "-WRONGTYPE Operation against a key holding the wrong kind of value"),
+        ("FLUSHALL", NO_GROUP),
         (
             "XGROUP DESTROY s g",
-            "-NOGROUP the consumer group this client was blocked on no longer exists",
+            NO_GROUP,
         ),
     ],
 )

@@ -141,13 +141,14 @@ def test_waiting_consumer_is_unblocked_if_its_stream_is_deleted_just_before_its_
     server: TCPServer, node: PromptNode, r: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     r.xgroup_create("s", "g", 0, mkstream=True)
+    r.xgroup_createconsumer("s", "g", "c")  # Otherwise the first pop would only create it.
     waiter = RawClient(server)
     waiter.send_lines("XREADGROUP GROUP g c BLOCK 0 STREAMS s >")
     overtake_next_pop(node, monkeypatch, "DEL s")
 
     feed_from_another_node(server, node, "XADD s 1 f v")
 
-    assert waiter.file.readline().startswith(b"-UNBLOCKED")
+    assert waiter.file.readline().startswith(b"-NOGROUP")
 
 
 def test_waiting_move_fails_if_its_destination_is_overwritten_just_before_its_pop(

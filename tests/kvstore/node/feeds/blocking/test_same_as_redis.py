@@ -1,4 +1,7 @@
-"""Blocked clients get the same replies as from Redis 7.0.15, in the same order.
+"""Blocked clients get the same replies as from Redis 7.4.7, in the same order.
+
+The exception is a transaction that feeds several keys of one client. It is served from the key that
+got data first, as in Redis 7.0.
 
 Each paragraph of ``blocking_cases.txt`` is one scenario with Redis' replies. Requests separated by
 a semicolon are sent together. In replies, a space stands for CRLF, and an underscore for a space.

@@ -181,11 +181,17 @@ def test_xreadgroup_is_replicated_as_xclaim_and_xgroup_setid() -> None:
     )
 
 
+def test_poll_that_finds_nothing_creates_its_consumer_on_replicas() -> None:
+    effects = _effects("XGROUP CREATE x g 0 MKSTREAM", "XREADGROUP GROUP g me STREAMS x >")
+
+    assert _spelled(effects) == "XGROUP CREATECONSUMER x g me"
+
+
 def test_xautoclaim_of_a_deleted_entry_is_replicated_as_xack() -> None:
     setup = "XADD x 1-1 f v\nXGROUP CREATE x g 0\nXREADGROUP GROUP g me STREAMS x >\nXDEL x 1-1"
 
     assert _spelled(_effects(setup, "XAUTOCLAIM x g you 0 0")) == (
-        "XACK x g 1-1\nXGROUP SETID x g 1-1 ENTRIESREAD 1"
+        "XGROUP CREATECONSUMER x g you\nXACK x g 1-1\nXGROUP SETID x g 1-1 ENTRIESREAD 1"
     )
 
 
