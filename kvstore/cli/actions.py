@@ -7,8 +7,9 @@
 from __future__ import annotations
 
 import argparse
+import signal
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from kvstore.cli.completion import completion_script
@@ -275,13 +276,42 @@ def _run_remote_action(operator: ClusterOperator, options: argparse.Namespace) -
         _save_to_file(operator, options)
     elif options.action == "move":
         _migrate(operator, options)
-    elif options.action == "import" and options.cluster_secret_file:
-        operator.repair_users(_acl_file(getattr(options, "from")), report)
     elif options.action == "import":
-        operator.import_from_redis(getattr(options, "from"), report, force=options.force)
+        _import(operator, options)
     elif options.action == "restore":
         _restore_online(operator, options)
     return 0
+
+
+def _import(operator: ClusterOperator, options: argparse.Namespace) -> None:
+    if options.follow:
+        _follow_redis(operator, options)
+    elif options.cluster_secret_file:
+        operator.repair_users(_acl_file(getattr(options, "from")), print_line)
+    else:
+        operator.import_from_redis(getattr(options, "from"), print_line, force=options.force)
+
+
+def _follow_redis(operator: ClusterOperator, options: argparse.Namespace) -> None:
+    """Run ``import --follow``. The first SIGINT or SIGTERM asks it to finish, and a second aborts."""
+    source = getattr(options, "from")
+    if "://" not in source or options.cluster_secret_file:
+        raise ConfigError(
+            "--follow needs a login, and the URL of a running Redis, such as redis://10.0.0.9:6379"
+        )
+    signals: list[int] = []
+
+    def on_signal(number: int, _: object) -> None:
+        if signals:
+            raise KeyboardInterrupt
+        signals.append(number)
+
+    with ExitStack() as to_restore:
+        for number in (signal.SIGINT, signal.SIGTERM):
+            to_restore.callback(signal.signal, number, signal.signal(number, on_signal))
+        operator.import_from_redis(
+            source, print_line, force=options.force, follow_until=lambda: bool(signals)
+        )
 
 
 def _acl_file(source: str) -> Path:

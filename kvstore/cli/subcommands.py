@@ -96,7 +96,7 @@ FLAGS: Final[Mapping[str, Flag]] = {
     "--db": Flag("NUMBER|all", _parse_database),
     "--hosts": Flag("HOST,...", _parse_hosts),
     **dict.fromkeys(("--learner", "--witness", "--json", "--wait", "--watch"), Flag()),
-    **dict.fromkeys(("--force", "--dry-run", "--back", "--all", "--once"), Flag()),
+    **dict.fromkeys(("--force", "--dry-run", "--back", "--all", "--once", "--follow"), Flag()),
 }
 MUTUALLY_EXCLUSIVE: Final = (("--learner", "--witness"), ("--dry-run", "--back"))
 # Every subcommand that has --data-dir accepts all of these flags, even if it does not list them. So
@@ -330,8 +330,15 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
         "file in SSL_CERT_FILE. For a Redis Cluster, name any node. Behind Sentinel or a proxy, name "
         "the master itself. Repeat an import from Redis in the same directory to copy only what has "
         "changed since.",
-        ("import all.jsonl", "import dump.rdb", "import users.acl", "import redis://10.0.0.9:6379"),
+        (
+            "import all.jsonl",
+            "import dump.rdb",
+            "import users.acl",
+            "import redis://10.0.0.9:6379 --follow",
+        ),
         {
+            "--follow": "Keep copying what changes in Redis. Stop your applications, then press "
+            "Ctrl-C or send SIGTERM. Exit status 0 says that both sides are equal.",
             "--force": "Import although keys exist here. A file replaces them; with a running "
             "Redis they keep their values. Also read a dump.rdb although Redis has written to the log next to it since.",
             "--cluster-secret-file": f"If you are locked out: set the users of an ACL file {_WITH_SECRET}",

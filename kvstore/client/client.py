@@ -290,7 +290,7 @@ class KVStoreClient:
         # expiry, but only if it finds the marker, which proves that CAS succeeded.
         mark = CAS_MARKER_PREFIX + secrets.token_bytes(16)
         set_value = ("SET", key, data, "IFEQ", mark, *expiry)
-        new_version, _ = self._execute_transaction(("CAS", key, version, mark), set_value)
+        new_version, _ = self.execute_transaction(("CAS", key, version, mark), set_value)
         return expect_type(int, new_version)
 
     def delete(self, *keys: str) -> int:
@@ -349,7 +349,7 @@ class KVStoreClient:
         To that end, ``SET key initial NX PX ...`` runs first, in the same transaction.
         """
         if expiry := _expiry_options(ttl_s):
-            return self._execute_transaction(("SET", argv[1], initial, "NX", *expiry), argv)[1]
+            return self.execute_transaction(("SET", argv[1], initial, "NX", *expiry), argv)[1]
         return self.execute(*argv)
 
     # ---- Collections ----
@@ -546,7 +546,7 @@ class KVStoreClient:
         packed = [_make_request(argv) for argv in requests]
         return self._pool.run(lambda connection: connection.execute(packed)) if packed else []
 
-    def _execute_transaction(self, *requests: Sequence[Argument]) -> list[Reply]:
+    def execute_transaction(self, *requests: Sequence[Argument]) -> list[Reply]:
         """Execute the writes in one transaction, and return their replies. Raises KVError."""
         for argv in requests:
             # Reject invalid arguments before sending anything. EXEC does not roll back, so if one

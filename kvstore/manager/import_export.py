@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from io import TextIOWrapper
 from pathlib import Path
 from typing import Final
@@ -142,14 +142,20 @@ def _parse_single_line_json(value: bytes) -> str | None:
 
 
 def import_data(
-    source: str, nodes: Sequence[Address], login: Login, report: Report, *, force: bool = False
+    source: str,
+    nodes: Sequence[Address],
+    login: Login,
+    report: Report,
+    *,
+    force: bool = False,
+    follow_until: Callable[[], bool] | None = None,
 ) -> None:
     """Import from the URL of a running Redis, or from a ``dump.rdb``, JSON lines or an ACL file.
 
     Without ``force``, an import is refused if the cluster already has some of the keys, or if it
     would change a user. So is one from a URL if the cluster has too few databases, and a dump if the
     append-only file beside it is newer. Raises ManagerError on failure, and also if some data was
-    skipped.
+    skipped. ``redis_import.import_keys`` explains ``follow_until``, which is only for a URL.
     """
     path = Path(source)
     if "://" not in source and path.is_dir():
@@ -158,7 +164,9 @@ def import_data(
             f"{rdb_file_reader.AOF_IMPORT_ADVICE}"
         )
     if "://" in source or not (path.is_file() or is_acl_file(path)):
-        redis_import.import_keys(source, nodes, login, report, force=force)
+        redis_import.import_keys(
+            source, nodes, login, report, force=force, follow_until=follow_until
+        )
         return
     addresses = [str(node) for node in nodes]
     try:

@@ -24,7 +24,7 @@ from kvstore.client.value_to_commands import (
     without_replacing,
 )
 from kvstore.errors import BadRequestError, KVError, TooLargeError
-from kvstore.manager.migration.redis_import import batch_by_size
+from kvstore.manager.migration.copying import batch_by_size
 from kvstore.manager.timestamps import to_unix_ms
 from kvstore.protocol.glob_patterns import compile_glob
 from kvstore.protocol.replies import Reply

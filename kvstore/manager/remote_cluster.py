@@ -457,11 +457,18 @@ class ClusterOperator:
             KeyRestore(client, report, progress, force=force).run(store, pattern, database)
 
     def import_from_redis(
-        self, source: str, report: Report = print, *, force: bool = False
+        self,
+        source: str,
+        report: Report = print,
+        *,
+        force: bool = False,
+        follow_until: Callable[[], bool] | None = None,
     ) -> None:
         """Import data from ``source``: the URL of a running Redis, or the path of a file."""
         nodes = [row.address for row in self.require_primary().live_data_nodes]
-        import_export.import_data(source, nodes, current_login(), report, force=force)
+        import_export.import_data(
+            source, nodes, current_login(), report, force=force, follow_until=follow_until
+        )
 
     def repair_users(self, path: Path, report: Report = print) -> None:
         """Create or replace the users listed in an ACL file, without needing a working login.

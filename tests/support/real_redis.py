@@ -14,13 +14,15 @@ from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 
 
 @contextmanager
-def real_redis(directory: Path, *flags: str, program: str = "redis-server") -> Iterator[int]:
+def real_redis(
+    directory: Path, *flags: str, program: str = "redis-server", port: int = 0
+) -> Iterator[int]:
     """Start a server without automatic saves, and yield its port once it has loaded its data.
 
     It logs to ``redis.log`` in the directory, and is killed on exit. Raises FileNotFoundError if
     the program is not installed.
     """
-    (port,) = find_free_ports(1)
+    port = port or find_free_ports(1)[0]
     own = ("--port", str(port), "--bind", "127.0.0.1", "--dir", str(directory), "--save", "")
     path = shutil.which(program) or program  # DEBUG RESTART does not search PATH
     with (directory / "redis.log").open("wb") as log:

@@ -8,49 +8,47 @@ a crash at any point.
 from __future__ import annotations
 
 import os
+import secrets
 import sqlite3
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import time
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
-_SCHEMA: Final = """
-CREATE TABLE IF NOT EXISTS source(process TEXT NOT NULL);
-CREATE TABLE IF NOT EXISTS key(
-    database INTEGER NOT NULL, key BLOB NOT NULL, run INTEGER NOT NULL,
-    digest BLOB NOT NULL, deadline_ms INTEGER NOT NULL, version INTEGER NOT NULL,
-    coming BLOB NOT NULL,
-    PRIMARY KEY (database, key)) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS coming(database INTEGER NOT NULL, key BLOB NOT NULL, digest BLOB NOT NULL);
+from kvstore.manager.migration.redis_connection import PAGE_KEYS
+from kvstore.text.progress_reports import ManagerError
+
+_FORMAT: Final = 1
+_ROW: Final = "digest, expires_ms, version, groups, dump"
+_SCHEMA: Final = f"""
+CREATE TABLE source(process TEXT NOT NULL, id TEXT NOT NULL, batch BLOB NOT NULL);
+CREATE TABLE key(database, key, run, {_ROW}, PRIMARY KEY (database, key)) WITHOUT ROWID;
+CREATE TABLE pending(database, key, {_ROW});
+CREATE TABLE library(name PRIMARY KEY, code);
+PRAGMA user_version = {_FORMAT};
 """
-# Crash recovery, run when the file is opened. The table ``coming`` holds the digests of values that
-# the last import may or may not have written. Move each digest to its key's row, so that this
-# import can recognize the value as its own.
-_MERGE_PENDING_SQL: Final = """
-INSERT INTO key SELECT database, key, 0, x'', 0, 0, digest FROM coming WHERE true
-    ON CONFLICT (database, key) DO UPDATE SET coming = excluded.coming;
-DELETE FROM coming;
-"""
-_PAGE_KEYS: Final = 500
 
 
 class ImportedKey(NamedTuple):
-    """The record of one imported key."""
+    """The record of one imported key. ``ImportedKey()`` stands for a key that was not imported."""
 
-    digest: bytes = b""  # the digest of the value that was imported
-    expires_at_ms: int = 0  # Unix time; 0: it does not expire
-    version: int = 0  # the key's version in this cluster after the import; 0 if not imported yet
-    # The digest of a value that an interrupted import may or may not have written to this cluster.
-    pending_digest: bytes = b""
+    digest: bytes = b""  # the ``KeyCopy.digest`` of the imported value
+    expires_ms: int = 0  # Unix time; 0: it does not expire
+    version: int = 0  # the key's version in this cluster after the import; 0: it was missing
+    # For a stream, a hash of its consumer groups here. Their changes leave the version as it is.
+    groups: bytes = b""
+    # For a hash whose fields expire, the imported value. Such an expiry changes the version.
+    dump: bytes = b""
 
 
 class ImportRecord:
     """The SQLite file that records which keys were imported from one Redis.
 
-    Each instance is one run of the import, and tracks which keys that run has seen in Redis.
+    A *run* is one scan of all keys. The record tracks which keys the current run has seen in Redis.
     """
 
     def __init__(self, path: Path, process: str) -> None:
-        """Open or create the SQLite file at ``path``. Raises OSError or sqlite3.Error.
+        """Open or create the SQLite file at ``path``. Raises OSError, ManagerError or sqlite3.Error.
 
         ``process`` identifies the source Redis: the ``run_id`` of each master (see INFO), joined by
         spaces.
@@ -70,23 +68,31 @@ class ImportRecord:
         # Checkpoint less often than by default. Keys arrive in random order, so nearly every key
         # dirties a different page, and each checkpoint has to copy all dirty pages.
         self._db.execute("PRAGMA wal_autocheckpoint = 10000")
-        self._db.executescript(f"{_SCHEMA} BEGIN; {_MERGE_PENDING_SQL} COMMIT")
-        (last,) = self._db.execute("SELECT ifnull(max(run), 0) FROM key").fetchone()
-        self._run = last + 1
-        self._process = process
-        former = self._db.execute("SELECT process FROM source").fetchone()
-        self._known = {*(former or (process,))[0].split()}
-        if former is None:
-            self.mark_complete()
+        if not self._db.execute("SELECT 1 FROM sqlite_master").fetchone():
+            self._db.executescript(f"BEGIN; {_SCHEMA}")
+            with self._db:
+                self._db.execute(
+                    "INSERT INTO source VALUES (?, ?, x'')", (process, secrets.token_hex(8))
+                )
+        if self._db.execute("PRAGMA user_version").fetchone() != (_FORMAT,):
+            self._db.close()
+            raise ManagerError(
+                f"{path} is from another release of kv-cluster. Finish the import with that "
+                "release, or delete the file and the imported keys, and start again"
+            )
+        (self._run,) = self._db.execute("SELECT ifnull(max(run), 0) FROM key").fetchone()
+        self.id: str = self._db.execute("SELECT id FROM source").fetchone()[0]  # a random one
 
     def close(self) -> None:
         self._db.close()
 
-    def mark_complete(self) -> None:
-        """Record that this import has seen all keys, and save Redis' current ``run_id`` values."""
+    def begin_run(self) -> None:
+        self._run += 1
+
+    def mark_complete(self, process: str) -> None:
+        """Record that this run has seen all keys, and save Redis' current ``run_id`` values."""
         with self._db:
-            self._db.execute("DELETE FROM source")
-            self._db.execute("INSERT INTO source VALUES (?)", (self._process,))
+            self._db.execute("UPDATE source SET process = ?", (process,))
 
     def is_same_source(self, process: str) -> bool:
         """Return whether each current master of the source was there at the last complete import.
@@ -94,66 +100,92 @@ class ImportRecord:
         The argument is the current ``run_id`` of each master, joined by spaces. A new id means that
         a master was restarted or replaced, and may have lost keys.
         """
-        return {*process.split()} <= self._known
+        (known,) = self._db.execute("SELECT process FROM source").fetchone()
+        return {*process.split()} <= {*known.split()}
 
     def databases(self) -> set[int]:
-        """The databases that have imported keys."""
-        return {number for (number,) in self._db.execute("SELECT DISTINCT database FROM key")}
+        """The databases that have imported keys, or pending writes."""
+        rows = self._db.execute("SELECT database FROM key UNION SELECT database FROM pending")
+        return {number for (number,) in rows}
 
     def has_imported_keys(self) -> bool:
         """Whether any key was imported, not counting pending writes."""
         return self._db.execute("SELECT 1 FROM key WHERE version LIMIT 1").fetchone() is not None
 
-    def load_and_mark_seen(self, database: int, keys: Sequence[bytes]) -> dict[bytes, ImportedKey]:
-        """Return the records of these keys, and note that this run has seen the keys in Redis."""
+    def load(self, database: int, keys: Collection[bytes]) -> dict[bytes, ImportedKey]:
+        """Return the records of these keys, of which there may be PAGE_KEYS."""
         marks = ",".join("?" * len(keys))
         found = self._db.execute(
-            "SELECT key, digest, deadline_ms, version, coming FROM key"
-            f" WHERE database = ? AND key IN ({marks})",
+            f"SELECT key, {_ROW} FROM key WHERE database = ? AND key IN ({marks})",
             (database, *keys),
-        ).fetchall()
+        )
+        return {key: ImportedKey(*row) for key, *row in found}
+
+    def mark_seen(self, database: int, keys: Iterable[bytes]) -> None:
+        """Note that this run has seen these keys in Redis."""
         with self._db:
             self._db.executemany(
                 "UPDATE key SET run = ? WHERE database = ? AND key = ?",
-                [(self._run, database, key) for key, *_ in found],
+                [(self._run, database, key) for key in keys],
             )
-        return {key: ImportedKey(*row) for key, *row in found}
 
-    def record_pending(self, database: int, digests: Mapping[bytes, bytes]) -> None:
-        """Record that values with these digests are about to be written to the cluster."""
-        # Append the pending writes to the separate table ``coming``, which is cheap. Updating each
-        # key's row in the table ``key`` would be slow, because the keys come in random order.
+    def record_pending(
+        self, database: int, batch: bytes, rows: Mapping[bytes, ImportedKey]
+    ) -> None:
+        """Record that these keys are about to be written, by the transaction with the id ``batch``."""
+        # Appending to a separate table is cheap. Updating each key's row in the table ``key`` would
+        # be slow, because the keys come in random order.
         with self._db:
+            self._db.execute("UPDATE source SET batch = ?", (batch,))
             self._db.executemany(
-                "INSERT INTO coming VALUES (?, ?, ?)",
-                [(database, key, digest) for key, digest in digests.items()],
+                "INSERT INTO pending VALUES (?, ?, ?, ?, ?, ?, ?)",
+                [(database, key, *row) for key, row in rows.items()],
             )
+
+    def load_pending(self, database: int) -> tuple[bytes, dict[bytes, ImportedKey]]:
+        """Return the id of the last transaction, and its keys if its outcome is not recorded."""
+        (batch,) = self._db.execute("SELECT batch FROM source").fetchone()
+        found = self._db.execute(f"SELECT key, {_ROW} FROM pending WHERE database = ?", (database,))
+        return batch, {key: ImportedKey(*row) for key, *row in found}
 
     def record_imported(self, database: int, rows: Mapping[bytes, ImportedKey]) -> None:
-        """Record that these keys were imported, and that no write is in flight any more."""
+        """Record these keys, and that no write is pending. A row without a digest is a deletion."""
         with self._db:
-            self._db.execute("DELETE FROM coming")
+            self._db.execute("DELETE FROM pending WHERE database = ?", (database,))
             self._db.executemany(
-                "INSERT OR REPLACE INTO key VALUES (?, ?, ?, ?, ?, ?, ?)",
-                [(database, key, self._run, *row) for key, row in rows.items()],
+                "INSERT OR REPLACE INTO key VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
+                [(database, key, self._run, *row) for key, row in rows.items() if row.digest],
+            )
+            self._db.executemany(
+                "DELETE FROM key WHERE database = ? AND key = ?",
+                [(database, key) for key, row in rows.items() if not row.digest],
             )
 
-    def drop(self, database: int, keys: Iterable[bytes]) -> None:
-        with self._db:
-            self._db.executemany(
-                "DELETE FROM key WHERE database = ? AND key = ?", [(database, key) for key in keys]
-            )
+    def count_unseen(self, database: int) -> int:
+        """Return how many imported keys this run has not found, apart from expired ones."""
+        (count,) = self._db.execute(
+            "SELECT count(*) FROM key WHERE database = ? AND run < ? AND expires_ms NOT BETWEEN 1 AND ?",
+            (database, self._run, time.time() * 1000),
+        ).fetchone()
+        return int(count)
 
-    def unseen_keys(self, database: int) -> Iterator[dict[bytes, ImportedKey]]:
-        """Yield, in batches, the keys from earlier imports that this import has not found.
+    def pages(self, database: int, *, only_unseen: bool = False) -> Iterator[list[bytes]]:
+        """Yield the imported keys, or only those that this run has not found in Redis.
 
-        They may have been deleted in Redis. The caller may ``drop`` keys between batches.
+        The caller may change the record between two pages.
         """
         last: bytes | int = 0  # In SQLite, a number sorts before every blob.
         while rows := self._db.execute(
-            "SELECT key, digest, deadline_ms, version, coming FROM key"
-            " WHERE database = ? AND run < ? AND key > ? ORDER BY key LIMIT ?",
-            (database, self._run, last, _PAGE_KEYS),
+            "SELECT key FROM key WHERE database = ? AND run < ? AND key > ? ORDER BY key LIMIT ?",
+            (database, self._run if only_unseen else self._run + 1, last, PAGE_KEYS),
         ).fetchall():
-            yield {key: ImportedKey(*row) for key, *row in rows}
+            yield [key for (key,) in rows]
             last = rows[-1][0]
+
+    def libraries(self) -> dict[bytes, bytes]:
+        """The code of each imported function library, by name."""
+        return dict(self._db.execute("SELECT name, code FROM library WHERE code NOT NULL"))
+
+    def record_library(self, name: bytes, code: bytes | None) -> None:
+        with self._db:
+            self._db.execute("INSERT OR REPLACE INTO library VALUES (?, ?)", (name, code))

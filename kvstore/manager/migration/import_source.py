@@ -9,22 +9,39 @@ causes a warning about what may be missing.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Collection, Iterator, Sequence
+from hashlib import blake2b
 from typing import Final, NamedTuple, cast
 
-from kvstore.errors import KVError
-from kvstore.manager.migration.redis_connection import KeyReader, RedisConnection, connect_redis
-from kvstore.manager.migration.shard_router import ShardRouter, is_transient
+from kvstore.errors import AccessError, BadRequestError, KVError
+from kvstore.manager.migration.copying import BATCH_BYTES_MAX, batch_by_size
+from kvstore.manager.migration.key_value_record import NO_KEY, KeyCopy
+from kvstore.manager.migration.redis_connection import RedisConnection, connect_redis
+from kvstore.manager.migration.shard_router import ShardRouter, is_transient, key_request
+from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.protocol.slot_map import Shard
 from kvstore.settings.address import Address
 from kvstore.text.progress_reports import ManagerError, Report, pluralize
+from raft.core.entries import DATA_BYTES_MAX
 
 SCAN_PASSES_MAX: Final = 10
 # Some proxies show only part of the keys in SCAN. A server is refused if SCAN returns less than
 # half of the keys that INFO counts. The check applies only from this many keys on.
 HIDDEN_KEYS_CHECK_MIN: Final = 100
+_COLLECTIONS: Final = {"list", "set", "hash", "zset", "stream"}
+# These fields of XINFO STREAM change whenever a consumer polls.
+_POLL_TIMES: Final = (b"seen-time", b"active-time")
+
+
+class SourceBatch(NamedTuple):
+    """Some keys as they are in the source."""
+
+    copies: dict[bytes, KeyCopy]  # NO_KEY for a key that is missing, or that we can't store
+    problems: dict[bytes, str]  # why a key can't be imported
+    streams: Collection[bytes] = ()  # the keys that are streams
 
 
 class ShardScan(NamedTuple):
@@ -35,7 +52,7 @@ class ShardScan(NamedTuple):
     pages: Iterator[list[bytes]]
 
 
-class ImportSource(ShardRouter, KeyReader):
+class ImportSource(ShardRouter):
     """Read-only access to the masters of the source."""
 
     def __init__(self, url: str, report: Report) -> None:
@@ -45,6 +62,7 @@ class ImportSource(ShardRouter, KeyReader):
         self.cluster_id = first.cluster_id()  # None unless the source is a KV Store
         self._report = report
         self._database = 0
+        self.has_exact_expiries = True  # False once the source has refused PEXPIRETIME
         self._is_interrupted = False  # whether a scan stopped before it had seen all keys
         # Whether the source's key count can be higher than what SCAN returns, because it includes
         # expired keys. That is so for a Redis replica, and for a KV Store node, which is the only
@@ -96,10 +114,14 @@ class ImportSource(ShardRouter, KeyReader):
         """Return how many keys the masters have evicted since they were started."""
         return sum(int(redis.info("stats").get("evicted_keys", 0)) for redis in self.masters())
 
-    def function_dumps(self) -> list[Reply]:
-        """Each master's FUNCTION DUMP, or its error, without duplicates."""
-        replies = [next(redis.pipeline([(b"FUNCTION", b"DUMP")])) for redis in self.masters()]
-        return [reply for at, reply in enumerate(replies) if reply not in replies[:at]]
+    def libraries(self) -> dict[bytes, bytes]:
+        """Return the code of each function library, by name. Raises KVError if that is refused."""
+        found: dict[bytes, bytes] = {}
+        for redis in self.masters():
+            (reply,) = redis.pipeline([(b"FUNCTION", b"LIST", b"WITHCODE")])
+            if not isinstance(reply, BadRequestError):  # Redis before 7.0 has no functions.
+                found |= parse_libraries(reply)
+        return found
 
     # ---- Keys ----
 
@@ -117,9 +139,75 @@ class ImportSource(ShardRouter, KeyReader):
         for redis in self.masters():
             redis.select(database)
 
-    def pipeline(self, requests: Sequence[Sequence[bytes]]) -> Iterator[Reply]:
-        """Send each request to the shard that has its key, and return the replies in order."""
-        return iter(self._execute([(argv[-1], encode_request(argv)) for argv in requests]))
+    def read(self, keys: Sequence[bytes]) -> Iterator[SourceBatch]:
+        """Yield these keys of the selected database, in batches of a limited size."""
+        sizes: dict[bytes, int] = {}
+        others, problems = list[bytes](), dict[bytes, str]()
+        for key, length in self._ask_each(b"STRLEN", keys):
+            if len(key) > KEY_BYTES_MAX:
+                problems[key] = f"a key may have {KEY_BYTES_MAX} bytes at most"
+            elif isinstance(length, int) and length <= DATA_BYTES_MAX:
+                sizes[key] = length
+            elif str(length).startswith("WRONGTYPE"):
+                others.append(key)
+            else:
+                problems[key] = "its value is too large" if isinstance(length, int) else str(length)
+        kinds = dict(self._ask_each(b"TYPE", others))
+        unsupported = {}
+        for key, kind in kinds.items():
+            if kind not in (*_COLLECTIONS, "string", "none"):
+                problems[key] = f"its type is {kind}, which can't be stored here"
+                unsupported[key] = NO_KEY
+        if problems:
+            yield SourceBatch(unsupported, problems)
+        others = [key for key in others if key not in problems]
+        usages = self._execute([(k, encode_request([b"MEMORY", b"USAGE", k])) for k in others])
+        for key, size in zip(others, usages, strict=True):
+            # If MEMORY USAGE is not permitted, assume the most, so that the key is read on its own.
+            sizes[key] = BATCH_BYTES_MAX if isinstance(size, KVError) else cast(int, size or 0)
+        for names in batch_by_size(sizes.items()):
+            batch = self._read_batch({key: kinds.get(key) in _COLLECTIONS for key in names})
+            yield batch._replace(streams={key for key in names if kinds.get(key) == "stream"})
+
+    def _read_batch(self, is_dumped: dict[bytes, bool]) -> SourceBatch:
+        batch, now_ms = SourceBatch({}, {}), int(time.time() * 1000)
+        command = b"PEXPIRETIME" if self.has_exact_expiries else b"PTTL"
+        replies = self._read_values(is_dumped, command)
+        for key, (ms, value) in zip(is_dumped, replies, strict=True):
+            if isinstance(ms, KVError) and self.has_exact_expiries:  # Redis 6.2 has only PTTL.
+                self.has_exact_expiries = False
+                return self._read_batch(is_dumped)
+            if isinstance(value, KVError) or not isinstance(ms, int):
+                batch.problems[key] = str(value if isinstance(value, KVError) else ms)
+            else:
+                ends_ms = ms if self.has_exact_expiries or ms < 0 else now_ms + ms
+                found = [value] if is_dumped[key] and value is not None else value
+                batch.copies[key] = NO_KEY if ms == -2 else KeyCopy.from_reply(found, ends_ms)
+        return batch
+
+    def _ask_each(self, command: bytes, keys: Sequence[bytes]) -> Iterator[tuple[bytes, Reply]]:
+        return zip(keys, self._execute([key_request(command, key) for key in keys]), strict=True)
+
+    def hash_stream_states(self, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+        """Return a hash of each stream's ids, groups and pending entries, without reading it all.
+
+        Raises KVError if XINFO is not permitted.
+        """
+        listed = self._execute([(key, encode_request([b"XINFO", b"GROUPS", key])) for key in keys])
+        requests = []
+        for key, groups in zip(keys, listed, strict=True):
+            if isinstance(groups, AccessError):
+                raise groups
+            rows = cast("list[list[int]]", groups) if isinstance(groups, list) else []
+            # COUNT limits both the entries and the pending entries in the reply.
+            count = b"%d" % (max((row[5] for row in rows), default=0) + 1)
+            requests.append(
+                (key, encode_request([b"XINFO", b"STREAM", key, b"FULL", b"COUNT", count]))
+            )
+        return {
+            key: blake2b(repr(_drop_poll_times(state)).encode(), digest_size=16).digest()
+            for key, state in zip(keys, self._execute(requests), strict=True)
+        }
 
     def sample_keys(self) -> list[bytes]:
         """Return the first page of keys that SCAN finds in the selected database."""
@@ -195,3 +283,18 @@ class ImportSource(ShardRouter, KeyReader):
             if some := [token for token in info.split() if token.startswith("[")]:
                 return f"{address} has migrating slots, such as {some[0]}"
         return ""
+
+
+def parse_libraries(reply: Reply) -> dict[bytes, bytes]:
+    """Return each library's code from a reply to FUNCTION LIST WITHCODE. Raises an error reply."""
+    if isinstance(reply, KVError):
+        raise reply
+    rows = [dict(zip(row[::2], row[1::2], strict=True)) for row in cast("list[list[bytes]]", reply)]
+    return {row[b"library_name"]: row[b"library_code"] for row in rows}
+
+
+def _drop_poll_times(reply: Reply) -> Reply:
+    if not isinstance(reply, list):
+        return reply
+    named = zip([None, *reply], reply, strict=False)
+    return [_drop_poll_times(item) for name, item in named if name not in _POLL_TIMES]

@@ -26,10 +26,10 @@ from typing import Final, cast
 
 from kvstore.client.terminal_output import safe_printer
 from kvstore.errors import KVError, MismatchError
+from kvstore.manager.migration.copying import StaleComparisonError, progress_bar
 from kvstore.manager.migration.key_value_record import KeyCopy, format_key_names
 from kvstore.manager.migration.preflight import other_databases_problem, run_preflight
-from kvstore.manager.migration.redis_import import progress_bar
-from kvstore.manager.migration.source_cluster import SourceCluster, StaleComparisonError
+from kvstore.manager.migration.source_cluster import SourceCluster
 from kvstore.manager.migration.target_store import MARKER_KEY, TargetStore
 from kvstore.text.progress_reports import ManagerError, Report, pluralize
 

@@ -4,27 +4,16 @@ from __future__ import annotations
 
 import math
 import os
-import sys
 import time
-from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
-from hashlib import blake2b
-from typing import Final, NamedTuple, cast
+from typing import Final, cast
 
 from kvstore.client.login import Login, parse_endpoints
 from kvstore.client.node_connection import NodeConnection, parse_json_reply
-from kvstore.errors import AccessError, BadRequestError, ForbiddenError, KVError
+from kvstore.errors import AccessError, ForbiddenError, KVError
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.settings.address import Address
-from kvstore.store.data.rdb.serialization import (
-    RdbError,
-    RdbReader,
-    RdbValue,
-    canonical_form,
-    read_value,
-    write_value,
-)
 from kvstore.text.progress_reports import ManagerError
 
 # The most keys in one SCAN batch. ``ImportRecord`` looks up all keys of a batch in one SQL query,
@@ -62,67 +51,7 @@ def connect_redis(url: str, option: str) -> RedisConnection:
         raise ManagerError(f"{address} does not answer: {error}{hint}") from error
 
 
-class SourceKey(NamedTuple):
-    """A key as it is in the source Redis."""
-
-    content: RdbValue
-    digest: bytes
-    expires_at_ms: int  # Unix time; 0: it does not expire
-    dropped: frozenset[str] = frozenset()  # warnings about data that this store can't hold
-
-
-def value_digest(content: RdbValue) -> bytes:
-    data = content if isinstance(content, bytes) else write_value(canonical_form(content))
-    return blake2b(data, digest_size=16).digest()
-
-
-def read_dump(data: bytes) -> RdbValue:
-    """Decode the reply of DUMP. Raises RdbError."""
-    return read_value(RdbReader(data, sys.maxsize))
-
-
-class KeyReader(ABC):
-    """Base class that reads keys' values and expiries, from one server or from several shards."""
-
-    @abstractmethod
-    def pipeline(self, requests: Sequence[Sequence[bytes]]) -> Iterator[Reply]:
-        """Send the requests, and return their replies, including error replies.
-
-        The last argument of each request must be its key, by which it may be routed to a shard.
-        """
-
-    def read(
-        self, keys: Sequence[bytes], command: bytes = b"GET"
-    ) -> dict[bytes, SourceKey | KVError]:
-        """Read these keys, and return the value or the error of each. Missing keys are left out.
-
-        ``command`` is GET for strings, and DUMP for collections.
-        """
-        # A key's expiry time is computed as its TTL plus the time at which the PTTL reply arrives.
-        # Large values could delay that reply by minutes, so fetch all TTLs before any value.
-        ends = self.pipeline([(b"PTTL", key) for key in keys])
-        left_ms = [(reply, int(time.time() * 1000)) for reply in ends]
-        replies = self.pipeline([(command, key) for key in keys])
-        found: dict[bytes, SourceKey | KVError] = {}
-        for key, (ms, now_ms), value in zip(keys, left_ms, replies, strict=True):
-            if isinstance(value, KVError):
-                found[key] = value
-            elif isinstance(ms, KVError):
-                found[key] = ms
-            elif isinstance(value, bytes) and isinstance(ms, int) and ms != -2:
-                reader = RdbReader(value, sys.maxsize)
-                try:
-                    content = value if command == b"GET" else read_value(reader)
-                except RdbError as error:
-                    found[key] = BadRequestError(str(error))
-                else:
-                    expires_at_ms = now_ms + ms if ms >= 0 else 0
-                    dropped = frozenset(reader.dropped)
-                    found[key] = SourceKey(content, value_digest(content), expires_at_ms, dropped)
-        return found
-
-
-class RedisConnection(KeyReader):
+class RedisConnection:
     """A connection to a running Redis."""
 
     def __init__(self, address: Address, login: Login) -> None:
@@ -201,11 +130,16 @@ class RedisConnection(KeyReader):
     def writes_count(self) -> int:
         """Return how many write commands the server has received since it was started."""
         names = cast("list[bytes]", self.ask("COMMAND", "LIST", "FILTERBY", "ACLCAT", "write"))
-        text = cast(bytes, self.ask("INFO", "commandstats")).decode()
-        rows = dict(
-            r[8:].split(":calls=", 1) for r in text.splitlines() if r.startswith("cmdstat_")
-        )
-        return sum(int(rows.get(name.decode(), "0,").partition(",")[0]) for name in names)
+        calls = self.command_calls()
+        return sum(calls.get(name.decode(), 0) for name in names)
+
+    def command_calls(self) -> dict[str, int]:
+        """Return how often each command was called, also by scripts. Names are in lower case."""
+        return {
+            name.removeprefix("cmdstat_"): int(fields.removeprefix("calls=").partition(",")[0])
+            for name, fields in self.info("commandstats").items()
+            if name.startswith("cmdstat_")
+        }
 
     def cluster_id(self) -> object:
         """The cluster id if the server is a KV Store node; None for Redis."""

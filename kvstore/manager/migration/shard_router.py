@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, cast
 
@@ -26,6 +26,7 @@ RETRY_DELAY_S: Final = 0.1
 _Request = tuple[bytes, bytes]  # the key to route by, and the request encoded in RESP
 # Errors that go away by themselves once a slot migration or a failover has finished.
 _TRANSIENT_CODES: Final = ("ASK ", "TRYAGAIN ", "READONLY ", "MASTERDOWN ")
+_KEY_REQUEST: Final = b"*2\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n"
 
 
 class ShardRouter:
@@ -48,6 +49,11 @@ class ShardRouter:
     def close(self) -> None:
         for redis in self._connections.values():
             redis.close()
+
+    def reconnect(self) -> None:
+        """Close all connections, some of which may be broken. Later requests open new ones."""
+        self.close()
+        self._connections.clear()
 
     def masters(self) -> list[RedisConnection]:
         """The connections to all masters. Raises OSError or KVError."""
@@ -132,6 +138,20 @@ class ShardRouter:
 
     # ---- Requests ----
 
+    def _read_values(
+        self, is_dumped: Mapping[bytes, bool], expiry_command: bytes = b"PEXPIRETIME"
+    ) -> Iterator[tuple[Reply, Reply]]:
+        """Return the expiry and the value of each key, or errors. Raises NoPrimaryError.
+
+        ``is_dumped`` says for each key whether to read it with DUMP, or with the faster GET.
+        """
+        requests = [key_request(expiry_command, key) for key in is_dumped]
+        requests += [
+            key_request(b"DUMP" if dump else b"GET", key) for key, dump in is_dumped.items()
+        ]
+        replies = self._execute(requests)
+        return zip(replies[: len(is_dumped)], replies[len(is_dumped) :], strict=True)
+
     def _execute(self, requests: Sequence[_Request]) -> list[Reply]:
         """Send each request to its key's master, with retries, and return the replies in order.
 
@@ -162,7 +182,8 @@ class ShardRouter:
         groups: dict[Address, list[int]] = defaultdict(list)
         for number, (key, _) in enumerate(requests):
             if number not in replies:
-                groups[self._master_by_slot[crc16_slot(key)]].append(number)
+                slot = crc16_slot(key) if self.is_cluster else 0
+                groups[self._master_by_slot[slot]].append(number)
         why = ""
         in_flight: list[tuple[Address, list[int], Iterator[Reply]]] = []
         for address, numbers in groups.items():
@@ -197,6 +218,11 @@ class ShardRouter:
                 self._seed_connection = self._connection_to(address)
                 self._load_slot_map()
                 return
+
+
+def key_request(command: bytes, key: bytes) -> _Request:
+    """Encode a command whose only argument is a key."""
+    return key, _KEY_REQUEST % (len(command), command, len(key), key)
 
 
 def address_of(node: ShardNode) -> Address:

@@ -17,6 +17,7 @@ from typing import Any, Final, cast
 from kvstore.client.login import Login
 from kvstore.client.node_connection import NodeConnection, parse_json_reply
 from kvstore.errors import BusyError, KVError, MovedAwayError, NoPrimaryError, NotPrimaryError
+from kvstore.manager.migration.copying import StaleComparisonError
 from kvstore.manager.migration.key_value_record import KeyCopy, to_bytes
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
@@ -41,10 +42,6 @@ _NEVER: Final = 2**62
 _NO_CHANGES_ERROR: Final = "no node says which keys have changed"
 _Argv = tuple[str | bytes | int, ...]
 _TRANSIENT_ERRORS: Final = (BusyError, NoPrimaryError, NotPrimaryError)
-
-
-class StaleComparisonError(Exception):
-    """Source and target must be compared again, because a change may have been missed."""
 
 
 class SourceCluster:

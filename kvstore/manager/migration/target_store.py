@@ -13,9 +13,8 @@ from typing import Final, cast
 from kvstore.errors import KVError, NoPrimaryError
 from kvstore.manager.migration.key_value_record import KeyCopy, format_key_names
 from kvstore.manager.migration.redis_connection import RedisConnection, connect_redis
-from kvstore.manager.migration.shard_router import ShardRouter, address_of
+from kvstore.manager.migration.shard_router import ShardRouter, address_of, key_request
 from kvstore.protocol.replies import Reply
-from kvstore.protocol.resp import encode_request
 from kvstore.store.data.rdb.serialization import RdbError
 from kvstore.text.progress_reports import ManagerError
 
@@ -25,9 +24,6 @@ REPLICA_SYNC_TIMEOUT_S: Final = 600.0  # A replica may need a full sync first.
 MARKER_KEY: Final = b"kv-store:move"
 # A migration names its connections with this prefix and a random id, so others can detect it.
 _CLIENT_NAME_PREFIX: Final = "kv-store:move:"
-_GET: Final = b"*2\r\n$3\r\nGET\r\n$%d\r\n%b\r\n"
-_DUMP: Final = b"*2\r\n$4\r\nDUMP\r\n$%d\r\n%b\r\n"
-_EXPIRES: Final = b"*2\r\n$11\r\nPEXPIRETIME\r\n$%d\r\n%b\r\n"
 
 
 class TargetStore(ShardRouter):
@@ -137,16 +133,9 @@ class TargetStore(ShardRouter):
 
         Raises ManagerError if a value in the target can't be decoded.
         """
-        requests: list[tuple[bytes, bytes]] = []
-        for key, stored in keys.items():
-            # Read a string with GET, which is faster than DUMP.
-            read = _DUMP if stored.dump else _GET
-            requests += ((key, read % (len(key), key)), (key, _EXPIRES % (len(key), key)))
-        replies = self._execute(requests)
+        replies = self._read_values({key: bool(stored.dump) for key, stored in keys.items()})
         unlike = set()
-        for (key, stored), value, ends_ms in zip(
-            keys.items(), replies[::2], replies[1::2], strict=True
-        ):
+        for (key, stored), (ends_ms, value) in zip(keys.items(), replies, strict=True):
             if value is not None and (value, ends_ms, 0) == (stored.string, -1, stored.expires_ms):
                 continue  # The common case: both sides have the same string, and no expiry.
             # If reading the key in the target gave an error, such as WRONGTYPE, the key counts as
@@ -172,5 +161,5 @@ class TargetStore(ShardRouter):
 
         Raises NoPrimaryError.
         """
-        (reply,) = self._execute([(key, encode_request([command.encode(), key]))])
+        (reply,) = self._execute([key_request(command.encode(), key)])
         return reply

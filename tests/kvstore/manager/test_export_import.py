@@ -6,10 +6,11 @@ import itertools
 import os
 import shutil
 import socket
+import sqlite3
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -17,11 +18,10 @@ from typing import Any
 import pytest
 import redis
 
-from kvstore.client import pool as client_nodes
-from kvstore.client import value_to_commands
+from kvstore.client import KVStoreClient, node_connection, value_to_commands
 from kvstore.client.loader import LoadPosition, load
 from kvstore.client.login import Login
-from kvstore.manager.migration import redis_connection, redis_import
+from kvstore.manager.migration import import_writer, redis_connection, redis_import
 from kvstore.manager.migration.import_record import ImportRecord
 from kvstore.settings.address import Address
 from kvstore.store.data.dump import decode_dump, encode_dump
@@ -432,6 +432,64 @@ def test_second_import_brings_back_a_key_whose_ttl_was_extended_in_redis(
     assert {key: here.get(key) for key in values} == {"set again": b"new", "used again": b"old"}
 
 
+@contextmanager
+def interrupted_transaction(monkeypatch: pytest.MonkeyPatch, *, is_written: bool) -> Iterator[None]:
+    """Stop an import at its first transaction, before it learns the outcome."""
+    execute = KVStoreClient.execute_transaction
+
+    def interrupt(*arguments: Any) -> None:
+        if is_written:
+            execute(*arguments)
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(KVStoreClient, "execute_transaction", interrupt)
+        yield
+
+
+def test_resumed_import_keeps_writes_to_the_keys_of_its_last_transaction(
+    single: Cluster, source: redis.Redis, here: redis.Redis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for key in ("untouched", "popped", "deleted"):
+        source.rpush(key, "a", "b")
+    for key in ("stream", "acknowledged"):
+        source.xadd(key, {"f": "v"}, id="1-1")
+        source.xgroup_create(key, "group", "0")
+        source.xreadgroup("group", "ann", {key: ">"})
+    with interrupted_transaction(monkeypatch, is_written=True):
+        run_import(single, source)
+    here.pipeline().rpop("popped").delete("deleted").xack("acknowledged", "group", "1-1").execute()
+    for key in ("untouched", "popped", "deleted"):
+        source.rpush(key, "c")
+    for key in ("stream", "acknowledged"):
+        source.xadd(key, {"f": "v"})
+
+    assert "3 keys could not be copied" in run_import(single, source)
+
+    assert [here.llen(key) for key in ("untouched", "popped", "deleted")] == [3, 1, 0]
+    assert (here.xlen("stream"), here.xpending("acknowledged", "group")["pending"]) == (2, 0)
+
+
+@pytest.mark.proof
+def test_second_import_updates_a_collection_that_is_too_large_for_dump(
+    single: Cluster, source: redis.Redis, here: redis.Redis
+) -> None:
+    for _ in range(36):
+        source.rpush("log", *[b"x" * 10_000] * 100)
+    run_import(single, source)
+    source.rpush("log", "one more")
+
+    assert run_import(single, source).startswith("1 key came")
+    assert (here.llen("log"), here.dbsize()) == (3601, 1)
+
+
+def test_import_refuses_a_record_in_another_format(tmp_path: Path) -> None:
+    with closing(sqlite3.connect(tmp_path / "x.imported")) as other:
+        other.execute("CREATE TABLE source(process)")
+    with pytest.raises(ManagerError, match="from another release"):
+        ImportRecord(tmp_path / "x.imported", "")
+
+
 @pytest.mark.parametrize("is_written", [False, True], ids=["before a write", "after it"])
 def test_interrupted_import_is_completed_by_the_next_run(
     single: Cluster,
@@ -443,19 +501,8 @@ def test_interrupted_import_is_completed_by_the_next_run(
     """The next run must also copy keys that have changed in Redis since the interruption."""
     source.mset({f"k{number}": "old" for number in range(2000)})
     source.set("soon", "old", ex=3600)
-    expect = ImportRecord.record_pending
-
-    def interrupted(*arguments: Any) -> None:
-        if not is_written:
-            expect(*arguments)
-        raise KeyboardInterrupt
-
-    with monkeypatch.context() as patch:
-        patch.setattr(
-            ImportRecord, "record_imported" if is_written else "record_pending", interrupted
-        )
-        with pytest.raises(KeyboardInterrupt):
-            run_import(single, source)
+    with interrupted_transaction(monkeypatch, is_written=is_written):
+        run_import(single, source)
     assert (here.dbsize() > 0) is is_written
     source.mset({f"k{number}": "new" for number in range(2000)})
     source.set("soon", "new", ex=3600)
@@ -473,16 +520,23 @@ def test_import_interrupted_within_a_collection_is_completed_by_the_next_run(
     for element in elements:
         source.xadd("stream", {"f": element})
     monkeypatch.setattr(value_to_commands, "_CHUNK_BYTES", 300)
-    with monkeypatch.context() as patch:
+    monkeypatch.setattr(import_writer, "BATCH_BYTES_MAX", 0)
+    monkeypatch.setattr(import_writer, "DUMP_BYTES_MAX", 0)
+
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
         patch.setattr(
-            value_to_commands, "_RUN_COMMANDS_SCRIPT", "return redis.error_reply('ERR broken')"
+            import_writer.ImportWriter, "_commit", lambda _, writes, **how: writes and interrupt()
         )
-        patch.setattr(value_to_commands, "_request_to_add", lambda key, piece: ("BROKEN", key))
-        assert "To continue, run the same command" in run_import(single, source)
+        run_import(single, source)
+    assert here.dbsize() == 1 and not here.exists("list", "set", "stream")
     assert run_import(single, source).startswith("3 keys came")
     assert here.lrange("list", 0, -1) == source.lrange("list", 0, -1)
     assert here.smembers("set") == source.smembers("set")
     assert here.xrange("stream") == source.xrange("stream")
+    assert here.dbsize() == 3
 
 
 def test_import_must_be_forced_if_most_keys_already_exist_for_an_unknown_reason(
@@ -516,9 +570,8 @@ def test_import_does_not_time_out_on_a_value_that_arrives_slowly(
         redis_connection.RedisConnection(Address("127.0.0.1", port), Login(password=PASSWORD))
     ) as link:
         clock = SimpleNamespace(monotonic=lambda: next(hours))
-        monkeypatch.setattr(client_nodes, "time", clock)
-        found = link.read([b"large"])[b"large"]
-    assert isinstance(found, redis_connection.SourceKey) and len(found.content) == 8 << 20
+        monkeypatch.setattr(node_connection, "time", clock)
+        assert link.ask("GET", "large") == b"x" * (8 << 20)
 
 
 def test_repeated_import_deletes_nothing_after_the_source_redis_was_flushed(

@@ -12,8 +12,8 @@ from kvstore.errors import BadRequestError
 from kvstore.manager.migration import import_source, redis_connection, shard_router
 from kvstore.manager.migration.import_record import ImportRecord
 from kvstore.manager.migration.import_source import ImportSource
-from kvstore.manager.migration.redis_connection import read_dump, value_digest
-from kvstore.manager.migration.redis_import import SkippedKeys
+from kvstore.manager.migration.key_value_record import KeyCopy
+from kvstore.manager.migration.skipped_keys import SkippedKeys
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.slot_map import SLOTS
 from kvstore.settings.address import Address
@@ -190,8 +190,8 @@ def test_import_counts_a_skipped_key_once_even_if_scanned_twice(tmp_path: Any) -
     left = SkippedKeys(tmp_path / "x")
     for _ in range(2):
         left.add(0, b"a", "too large")
+    assert left.save().startswith("1 key could not be copied")
     left.close()
-    assert str(left).startswith("1 key could not be copied")
 
 
 def test_imported_hashes_compare_equal_even_if_a_field_once_had_a_ttl() -> None:
@@ -204,4 +204,4 @@ def test_imported_hashes_compare_equal_even_if_a_field_once_had_a_ttl() -> None:
         )
     )
     assert plain[0] != once[0]
-    assert value_digest(read_dump(plain)) == value_digest(read_dump(once))
+    assert KeyCopy(dump=plain).is_equivalent(KeyCopy(dump=once))

@@ -1,0 +1,62 @@
+"""What an import and a move have in common: both copy pages of keys until no change is left."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Final, TypeVar
+
+from rich.markup import escape
+from rich.progress import Progress
+
+from kvstore.client.terminal_output import escaped_line, safe_console
+
+T = TypeVar("T")
+
+# The most bytes of values to read and write in one batch. A larger value gets a batch of its own.
+BATCH_BYTES_MAX: Final = 1 << 20
+
+
+class StaleComparisonError(Exception):
+    """Source and target must be compared again, because a change may have been missed."""
+
+
+@contextmanager
+def progress_bar(title: str, total: int) -> Iterator[Callable[[int], None]]:
+    """Show a progress bar if stderr is a terminal. Yield a function that sets the count done."""
+    if not sys.stderr.isatty():
+        yield lambda done: None
+        return
+    with Progress(*Progress.get_default_columns(), console=safe_console(sys.stderr)) as progress:
+        task = progress.add_task(escape(escaped_line(title)), total=total)
+        yield lambda done: progress.update(task, completed=done)
+
+
+def batch_by_size(lengths: Iterable[tuple[bytes, int]]) -> Iterator[list[bytes]]:
+    """Group (key, size) pairs into lists of keys of about BATCH_BYTES_MAX bytes at most."""
+    batch: list[bytes] = []
+    size = 0
+    for key, length in lengths:
+        if batch and size + length > BATCH_BYTES_MAX:
+            yield batch
+            batch, size = [], 0
+        batch.append(key)
+        size += length
+    if batch:
+        yield batch
+
+
+@contextmanager
+def read_ahead(pages: Iterator[T]) -> Iterator[Iterator[T]]:
+    """Give the pages, none of which is None. A thread reads the next while the caller has one."""
+    with ThreadPoolExecutor(1, thread_name_prefix="import-reader") as reader:
+
+        def take_pages() -> Iterator[T]:
+            coming = reader.submit(next, pages, None)
+            while (page := coming.result()) is not None:
+                coming = reader.submit(next, pages, None)
+                yield page
+
+        yield take_pages()

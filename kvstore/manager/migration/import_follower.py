@@ -1,0 +1,207 @@
+"""``kv-cluster import --follow``: copies what changes in Redis until the applications have stopped.
+
+Rule 1: both sides report their changed keys from before all keys are compared. If a report may have
+been lost, all keys are compared again.
+
+Rule 2: only the user knows that the applications have stopped, so only the user ends the import.
+It then still waits until Redis has had no write for QUIET_S.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from typing import Final
+
+from kvstore.client import KVStoreClient
+from kvstore.errors import BusyError, KVError, NoPrimaryError, NotPrimaryError, OutcomeUnknownError
+from kvstore.manager.migration.change_tracking import KeyTracker, SourceChanges
+from kvstore.manager.migration.copying import StaleComparisonError
+from kvstore.manager.migration.import_source import ImportSource
+from kvstore.manager.migration.importer import Importer
+from kvstore.manager.migration.key_value_record import format_key_names
+from kvstore.manager.migration.skipped_keys import SkippedKeys
+from kvstore.text.progress_reports import ManagerError, Report, pluralize
+
+QUIET_S: Final = 1.0
+# After the user has asked to finish, the import fails if Redis is still written to this much later.
+FINISH_TIMEOUT_S: Final = 30.0
+OUTAGE_TIMEOUT_S: Final = 60.0  # long enough to outlast a failover of either side
+ROUND_S_MIN: Final = 0.2
+POLL_INTERVAL_S: Final = 0.5
+STATUS_INTERVAL_S: Final = 5.0
+_OUTAGES: Final = (OSError, BusyError, NoPrimaryError, NotPrimaryError, OutcomeUnknownError)
+
+
+def check_can_be_followed(redis: ImportSource) -> None:
+    """Raise ManagerError unless the source can report all its changes. Also raises OSError."""
+    try:
+        if redis.cluster_id is not None:
+            raise KVError("it is a KV Store")
+        with ExitStack() as to_close:
+            SourceChanges(redis, to_close)
+        redis.libraries()
+        redis.hash_stream_states([b"any name"])
+    except (KVError, StaleComparisonError) as error:
+        raise ManagerError(
+            f"{redis.address} can't be followed: {str(error).rstrip('.')}. Import without --follow, "
+            "stop your applications, and import again"
+        ) from error
+
+
+class Follower:
+    """Keeps this cluster equal to Redis, apart from the keys in ``skipped``."""
+
+    def __init__(
+        self,
+        redis: ImportSource,
+        client: KVStoreClient,
+        importer: Importer,
+        skipped: SkippedKeys,
+        report: Report,
+        should_finish: Callable[[], bool],
+    ) -> None:
+        self._redis = redis
+        self._client = client
+        self._importer = importer
+        self._skipped = skipped
+        self._report = report
+        self._should_finish = should_finish
+        self._is_finishing = False
+        self._polled_s = -math.inf  # when both sides last reported their changes
+        self._status, self._status_s = "", -math.inf  # the last status line, and its time
+        self._skipped_count = 0  # as last reported
+
+    def run(self) -> None:
+        """Return once the user has asked to finish, and all writes are copied.
+
+        Raises ManagerError or KVError.
+        """
+        self._report(
+            f"Copying all keys of {self._redis.address}. Your applications can keep running."
+        )
+        last_why, failed_s = "", -math.inf
+        while True:
+            try:
+                with ExitStack() as to_close:
+                    self._follow(to_close)
+                break
+            except (StaleComparisonError, *_OUTAGES) as error:
+                why = str(error).rstrip(".")
+                if self._polled_s >= failed_s:  # This is a new outage.
+                    failed_s = time.monotonic()
+                if time.monotonic() - failed_s > OUTAGE_TIMEOUT_S:
+                    raise ManagerError(
+                        f"the two sides may differ: {why}. To continue, run the same command. If Redis "
+                        "has a new address, first put that into the name of the file redis-*.imported"
+                    ) from error
+                if why != last_why or self._status:
+                    self._report(
+                        f"All keys are compared again, so keep your applications on Redis: {why}."
+                    )
+                last_why, self._status = why, ""
+                time.sleep(ROUND_S_MIN)
+                self._redis.reconnect()
+        self._importer.delete_helper_keys()
+
+    def _follow(self, to_close: ExitStack) -> None:
+        changes = SourceChanges(self._redis, to_close)
+        began_s = time.monotonic()
+        names_here: set[bytes] = set()
+        here: KeyTracker | None = None
+
+        def poll() -> None:
+            if time.monotonic() - self._polled_s > POLL_INTERVAL_S:
+                changes.poll()
+                names_here.update(here.fetch_names() if here else ())
+                self._polled_s = time.monotonic()
+                self._notice_finish()
+
+        self._importer.copy_functions()
+        self._importer.compare_all(poll)
+        self._report(
+            f"All keys were copied in {time.monotonic() - began_s:.1f} s. Checking the copy."
+        )
+        here = KeyTracker(to_close.enter_context(closing(self._client.open_connection())))
+        here.fetch_names()
+        names_here |= self._importer.find_changed_here(poll)
+        self._copy_changes(changes, here, names_here, began_s)
+
+    def _copy_changes(
+        self, changes: SourceChanges, here: KeyTracker, names_here: set[bytes], copied_s: float
+    ) -> None:
+        """Copy in rounds until the end. Redis' writes up to the time ``copied_s`` are here already."""
+        written_s = time.monotonic()  # when the last round with a write began
+        give_up_s = math.inf
+        while True:
+            self._notice_finish()
+            is_finishing, began_s = self._is_finishing, time.monotonic()
+            names, checks_streams = changes.take()
+            names_here |= here.fetch_names()
+            self._polled_s = time.monotonic()
+            written = self._importer.copy_changed(names, names_here, checks_streams=checks_streams)
+            names_here.clear()
+            if self._importer.copy_functions():
+                written.append(b"FUNCTION")
+            if written:
+                written_s = began_s
+            is_quiet = began_s - written_s >= QUIET_S
+            if is_finishing and is_quiet:
+                self._report(
+                    f"Redis has had no write for {began_s - written_s:.0f} s.{self._describe_clients()}"
+                )
+                return
+            if written and began_s > give_up_s:
+                self._importer.delete_helper_keys()
+                raise ManagerError(
+                    f"the two sides are not equal: Redis is still being written to, such as {format_key_names(written)}. "
+                    "Run the same command again, and stop all applications before you end it"
+                )
+            if is_finishing:
+                give_up_s = min(give_up_s, time.monotonic() + FINISH_TIMEOUT_S)
+            self._show_status(time.monotonic() - copied_s, written, is_quiet)
+            copied_s = began_s
+            time.sleep(max(began_s + ROUND_S_MIN - time.monotonic(), 0))
+
+    def _notice_finish(self) -> None:
+        if not self._is_finishing and self._should_finish():
+            self._is_finishing = True
+            self._report("Finishing as soon as all writes are copied. Ctrl-C again aborts.")
+
+    def _show_status(self, behind_s: float, written: list[bytes], is_quiet: bool) -> None:
+        """Report how far behind the copy is, and when it is time to stop the applications."""
+        if self._status and time.monotonic() - self._status_s < STATUS_INTERVAL_S:
+            return
+        if len(self._skipped) != self._skipped_count:
+            self._skipped_count = len(self._skipped)
+            self._report(self._skipped.save() or "No key is left out any more.")
+        if behind_s > STATUS_INTERVAL_S:
+            status = f"Catching up: {behind_s:.1f} s behind Redis."
+        elif self._is_finishing:
+            if not written:
+                return
+            status = f"Redis is still being written to, such as {format_key_names(written)}."
+        else:
+            lag = "Nothing changes in Redis" if is_quiet else f"{behind_s:.1f} s behind Redis"
+            status = f"{lag}. To switch, stop your applications, then press Ctrl-C or send SIGTERM."
+        if status != self._status:
+            self._report(status)
+        # Once the copy has caught up, that is said at once.
+        self._status, self._status_s = (
+            status,
+            -math.inf if behind_s > STATUS_INTERVAL_S else time.monotonic(),
+        )
+
+    def _describe_clients(self) -> str:
+        """Return a warning if the source has other clients than our two connections to each master."""
+        counts = [
+            master.info("clients").get("connected_clients", 0) for master in self._redis.masters()
+        ]
+        others = sum(max(int(count) - 2, 0) for count in counts)
+        return (
+            f" It still has {pluralize(others, 'other client')}, whose later writes are not copied."
+            if others
+            else ""
+        )

@@ -1,0 +1,350 @@
+"""``kv-cluster import --follow``, against real servers.
+
+OTHER_SERVERS may name more programs to test with, separated by colons.
+"""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+
+from kvstore.manager.migration import import_follower
+from kvstore.manager.migration.key_value_record import read_dump
+from kvstore.manager.ports import find_free_ports
+from kvstore.store.data.rdb.serialization import StreamValue, canonical_form
+from kvstore.text.progress_reports import ManagerError
+from tests.compatibility.redis_files.test_servers import PROGRAMS
+from tests.support.processes.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster, eventually
+from tests.support.real_redis import real_redis
+
+pytestmark = [
+    *(pytest.mark.cluster, pytest.mark.proof),
+    pytest.mark.skipif(not PROGRAMS, reason="no other server is installed"),
+]
+
+EQUAL = "Both sides are equal"
+READY = "To switch, stop your applications"
+AGAIN = "All keys are compared again"
+LIBRARY = "#!lua name=lib\nredis.register_function('one', function() return 1 end)"
+
+
+@pytest.fixture(scope="module")
+def single() -> Iterator[Cluster]:
+    with Cluster(*SHORT_TIMERS, nodes=1) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def here(single: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Empty the cluster, and return a client of it. Imports run in a temporary directory."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(import_follower, "STATUS_INTERVAL_S", 1.0)
+    client: Any = redis.Redis(port=single.address("node1").port)
+    client.flushall()
+    client.function_flush()
+    return client
+
+
+@pytest.fixture(params=PROGRAMS)
+def source(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Any]:
+    with real_redis(tmp_path, program=request.param) as port:
+        yield redis.Redis(port=port)
+
+
+def port_of(client: Any) -> int:
+    return int(client.connection_pool.connection_kwargs["port"])
+
+
+class Following:
+    """An import that follows a source, in a thread."""
+
+    def __init__(self, cluster: Cluster, url: str) -> None:
+        self.lines: list[str] = []
+        self.finishes = threading.Event()
+        self.thread = threading.Thread(target=self._run, args=(cluster, url), daemon=True)
+        self.thread.start()
+
+    def _run(self, cluster: Cluster, url: str) -> None:
+        try:
+            cluster.manager.import_from_redis(
+                url, self.lines.append, follow_until=self.finishes.is_set
+            )
+        except ManagerError as error:
+            self.lines.append(str(error))
+
+    def await_line(self, text: str) -> None:
+        eventually(lambda: text in "".join(self.lines) or not self.thread.is_alive(), text)
+        assert text in "".join(self.lines)
+
+    def finish(self) -> str:
+        self.finishes.set()
+        self.thread.join(WAIT_TIMEOUT_S)
+        assert not self.thread.is_alive(), self.lines
+        return "\n".join(self.lines)
+
+
+@contextmanager
+def following(cluster: Cluster, source: Any) -> Iterator[Following]:
+    """Yield an import that has caught up."""
+    run = Following(cluster, f"redis://127.0.0.1:{port_of(source)}")
+    try:
+        run.await_line(READY)
+        yield run
+    finally:
+        run.finish()
+
+
+def contents_of(client: Any, databases: int = 3) -> dict[tuple[int, bytes], object]:
+    """Return all values and expiries, apart from the times at which consumers were seen."""
+    found: dict[tuple[int, bytes], object] = {}
+    for number in range(databases):
+        with redis.Redis(port=port_of(client), db=number) as link:
+            for key in link.scan_iter():
+                value: Any = canonical_form(read_dump(link.dump(key)))
+                if isinstance(value, StreamValue):
+                    groups = [
+                        each._replace(consumers=sorted(each.consumers)) for each in value.groups
+                    ]
+                    value = value._replace(groups=groups)
+                found[number, key] = value, link.pexpiretime(key)
+    return found
+
+
+def run_commands(client: Any, commands: str) -> None:
+    pipeline = client.pipeline(transaction=False)
+    for command in commands.split("; "):
+        pipeline.execute_command(*command.split())
+    pipeline.execute()
+
+
+def test_changes_of_every_kind_are_followed(single: Cluster, source: Any, here: Any) -> None:
+    run_commands(
+        source, "MSET a 1 b 1 c 1 d 1; SET ttl 1 EX 900; RPUSH list 1; HSET hash f 1; SADD set 1"
+    )
+    with following(single, source) as run:
+        run_commands(
+            source,
+            "INCR a; DEL b; MOVE c 2; RENAME list d; EXPIRE ttl 901; EXPIRE hash 900; ZADD new 1 m; "
+            "SET set text; SELECT 1; SET a other; SELECT 0",
+        )
+        source.function_load(LIBRARY)
+        output = run.finish()
+
+    assert EQUAL in output and AGAIN not in output
+    assert contents_of(here) == contents_of(source)
+    assert here.fcall("one", 0) == 1
+
+
+def test_stream_changes_that_tracking_omits_are_followed(
+    single: Cluster, source: Any, here: Any
+) -> None:
+    changes = (
+        "XREADGROUP GROUP g ann STREAMS {} >",
+        "XACK {} g 1-1",
+        "XCLAIM {} g ann 0 1-1 RETRYCOUNT 7",
+        "XGROUP CREATE {} other 0",
+        "XGROUP CREATECONSUMER {} g bob",
+        "XGROUP SETID {} g 0",
+        "XGROUP DESTROY {} g",
+        "XSETID {} 9-9",
+    )
+    fill = "XADD {0} 1-1 f v; XADD {0} 2-2 f v; XGROUP CREATE {0} g 0; XREADGROUP GROUP g ann COUNT 1 STREAMS {0} >"
+    for number in range(len(changes)):
+        run_commands(source, fill.format(number))
+    with following(single, source) as run:
+        run.await_line("Nothing changes")
+        for number, change in enumerate(changes):
+            run_commands(source, change.format(number))
+        assert EQUAL in run.finish()
+
+    assert contents_of(here) == contents_of(source)
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        "SWAPDB 0 1",
+        "SWAPDB 0 1; CONFIG RESETSTAT",
+        "FLUSHDB",
+        "FLUSHALL; SET new 1",
+        "CLIENT KILL TYPE pubsub; DEL k1; SET k2 new",
+    ],
+)
+def test_all_keys_are_compared_again_if_changes_have_no_names(
+    single: Cluster, source: Any, here: Any, commands: str
+) -> None:
+    source.mset({f"k{number}": "old" for number in range(200)})
+    run_commands(source, "MOVE k0 1")
+    with following(single, source) as run:
+        run_commands(source, commands)
+        output = run.finish()
+
+    assert AGAIN in output and EQUAL in output
+    assert contents_of(here) == contents_of(source)
+
+
+@pytest.mark.parametrize("is_saved", [True, False])
+def test_restarted_source_is_followed_unless_it_has_lost_most_keys(
+    single: Cluster, here: Any, tmp_path: Path, is_saved: bool
+) -> None:
+    with ExitStack() as first, ExitStack() as second:
+        port = first.enter_context(real_redis(tmp_path))
+        source: Any = redis.Redis(port=port)
+        source.mset({f"k{number}": "old" for number in range(200)})
+        if is_saved:
+            source.save()
+        source.mset({"k1": "lost", "lost": "x"})
+        with following(single, source) as run:
+            first.close()
+            second.enter_context(real_redis(tmp_path, port=port))
+            output = run.finish()
+
+        assert (EQUAL in output, "has lost 201 keys" in output) == (is_saved, not is_saved)
+        assert (here.get("k1"), here.exists("lost")) == ((b"old", 0) if is_saved else (b"lost", 1))
+
+
+def test_source_that_became_a_replica_is_never_called_equal(
+    single: Cluster, source: Any, here: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(import_follower, "OUTAGE_TIMEOUT_S", 0.5)
+    (tmp_path / "other").mkdir()
+    with real_redis(tmp_path / "other") as port, following(single, source) as run:
+        source.replicaof("127.0.0.1", port)
+        output = run.finish()
+
+    assert f"is a replica of 127.0.0.1:{port}" in output and EQUAL not in output
+
+
+def test_writes_made_here_are_kept_and_reported(single: Cluster, source: Any, here: Any) -> None:
+    run_commands(
+        source,
+        "MSET before 1 set 1 deleted 1 only 1; SET expires 1 EX 900; XADD s 1-1 f v; XGROUP CREATE s g 0",
+    )
+    with following(single, source):
+        pass
+    here.set("before", "here")
+    with following(single, source) as run:
+        run_commands(
+            here,
+            "MSET set here expires here only here new here; DEL deleted; XREADGROUP GROUP g ann STREAMS s >",
+        )
+        run_commands(source, "MSET set 2 deleted 2 new 2; PEXPIRE expires 1; XADD s 2-2 f v")
+        output = run.finish()
+
+    assert "not equal: 7 keys could not be copied" in output and EQUAL not in output
+    assert here.mget("before", "set", "expires", "only", "new", "deleted") == [*[b"here"] * 5, None]
+    assert here.xpending("s", "g")["pending"] == 1
+
+
+def test_expiring_keys_do_not_delay_the_end(single: Cluster, source: Any, here: Any) -> None:
+    """A key expires every 50 ms, for longer than the import would wait."""
+    run_commands(source, "; ".join(f"SET k{n} x PX {50 * n}" for n in range(1, 2000)))
+    with following(single, source) as run:
+        assert EQUAL in run.finish()
+
+
+def test_hash_is_followed_after_a_field_has_expired(
+    single: Cluster, source: Any, here: Any
+) -> None:
+    if source.execute_command("COMMAND LIST FILTERBY PATTERN hpexpire") == []:
+        pytest.skip("its hash fields can't expire")
+    run_commands(
+        source, "HSET hash soon 1 late 1; HPEXPIRE hash 900000 FIELDS 1 late; HSET all f 1"
+    )
+    with following(single, source) as run:
+        run_commands(source, "HPEXPIRE hash 1000 FIELDS 1 soon; HPEXPIRE all 1000 FIELDS 1 f")
+        eventually(lambda: here.hlen("hash") == 1 and not here.exists("all"), "the fields expire")
+        run_commands(source, "HSET hash new 1; HSET all g 1")
+        assert EQUAL in run.finish()
+
+    assert contents_of(here) == contents_of(source)
+
+
+def test_import_fails_if_the_applications_keep_writing(
+    single: Cluster, source: Any, here: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(import_follower, "FINISH_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(import_follower, "QUIET_S", 3600)
+    with following(single, source) as run:
+        run.finishes.set()
+        eventually(lambda: source.incr("counter") and not run.thread.is_alive(), "it gives up")
+
+    assert "not equal: Redis is still being written to, such as 'counter'" in run.lines[-1]
+
+
+@pytest.mark.parametrize("rule", ["-client|tracking", "-subscribe", "resetchannels", "-xinfo"])
+def test_source_that_cannot_be_followed_is_still_imported(
+    single: Cluster, source: Any, here: Any, rule: str
+) -> None:
+    run_commands(source, f"SET k v; ACL SETUSER ann on >secret ~* &* +@all {rule}")
+    url = f"redis://ann:secret@127.0.0.1:{port_of(source)}"
+
+    assert "Import without --follow" in Following(single, url).finish()
+
+    assert here.dbsize() == 0
+    single.manager.import_from_redis(url, lambda _: None)
+    assert here.get("k") == b"v"
+
+
+def test_redis_cluster_is_followed_while_a_slot_moves(
+    single: Cluster, here: Any, tmp_path: Path
+) -> None:
+    with ExitStack() as stack:
+        shards: list[Any] = []
+        buses = find_free_ports(2)
+        for bus, slots in zip(buses, ("0 8191", "8192 16383"), strict=True):
+            (directory := tmp_path / str(bus)).mkdir()
+            flags = "--cluster-enabled", "yes", "--cluster-port", str(bus)
+            shards.append(redis.Redis(port=stack.enter_context(real_redis(directory, *flags))))
+            run_commands(shards[-1], f"CLUSTER ADDSLOTSRANGE {slots}")
+        low, high = shards
+        run_commands(low, f"CLUSTER MEET 127.0.0.1 {port_of(high)} {buses[1]}")
+        eventually(
+            lambda: all(each.cluster("info")["cluster_state"] == "ok" for each in shards),
+            "it is up",
+        )
+        low.set("b", "old")  # in slot 3300
+        with following(single, low) as run:
+            high.set("a", "new")
+            eventually(lambda: here.get("a") == b"new", "the second shard is followed")
+            low_id, high_id = (each.execute_command("CLUSTER", "MYID").decode() for each in shards)
+            run_commands(high, f"CLUSTER SETSLOT 3300 IMPORTING {low_id}")
+            run_commands(
+                low,
+                f"CLUSTER SETSLOT 3300 MIGRATING {high_id}; MIGRATE 127.0.0.1 {port_of(high)} b 0 5000",
+            )
+            for each in high, low:
+                run_commands(each, f"CLUSTER SETSLOT 3300 NODE {high_id}")
+            high.set("b", "new")
+            assert EQUAL in run.finish()
+
+    assert (here.mget("a", "b"), here.dbsize()) == ([b"new", b"new"], 2)
+
+
+def test_command_continues_after_a_kill_and_ends_at_sigterm(
+    single: Cluster, source: Any, here: Any
+) -> None:
+    program = Path(__file__).parents[3] / "cluster_manager.py"
+    url, node = f"redis://127.0.0.1:{port_of(source)}", str(single.address("node1"))
+    command = [sys.executable, program, "import", url, "--follow", "--endpoints", node]
+    source.mset({"changed": "old", "deleted": "old"})
+    for number in signal.SIGKILL, signal.SIGTERM:
+        with subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True
+        ) as tool:
+            assert tool.stdout and any(READY in line for line in tool.stdout)
+            tool.send_signal(number)
+            output = tool.stdout.read()
+        run_commands(source, "SET changed new; DEL deleted")
+
+    assert tool.returncode == 0 and EQUAL in output
+    assert contents_of(here) == contents_of(source)
