@@ -62,9 +62,13 @@ class Application(NamedTuple):
     package: str = ""  # the Debian package with that executable
 
 
-def _bullmq(directory: Path) -> Sequence[str]:
+def install_bullmq(directory: Path) -> None:
     npm = ("npm", "install", "--silent", "--no-audit", "--no-fund", "bullmq", "ioredis")
     subprocess.run(npm, cwd=directory, check=True)
+
+
+def _bullmq(directory: Path) -> Sequence[str]:
+    install_bullmq(directory)
     # A program finds only packages that lie beside it.
     return ("node", str(shutil.copy(CLIENTS / "application_bullmq.mjs", directory)))
 
