@@ -19,6 +19,7 @@ from kvstore.protocol.resp import encode_request
 from kvstore.store.commands.dispatch import validate
 from kvstore.store.data.dump import decode_dump
 from kvstore.store.data.rdb.serialization import (
+    NO_CONSUMER,
     RdbValue,
     StreamValue,
     canonical_form,
@@ -50,7 +51,8 @@ def _without_times(content: RdbValue) -> RdbValue:
         return canonical_form(content)
     groups = [
         group._replace(
-            consumers=dict.fromkeys(sorted(group.consumers), 0),
+            # A replica keeps the nameless owner of the entries that XNACK has released.
+            consumers=dict.fromkeys(sorted(group.consumers.keys() - {NO_CONSUMER}), 0),
             active_times={},
             pending=[each._replace(delivered_ms=0) for each in group.pending],
         )

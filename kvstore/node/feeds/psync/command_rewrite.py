@@ -27,7 +27,7 @@ from operator import itemgetter
 from typing import Any, Final
 
 from kvstore.errors import KVError
-from kvstore.protocol.replies import NULL_ARRAY, Argv, Double, Reply
+from kvstore.protocol.replies import NULL_ARRAY, Argv, Reply
 from kvstore.store.data.basic_types.hashes import (
     open_hash,
     parse_field_names,
@@ -296,7 +296,7 @@ def _rewrite_geoadd(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
     """Send the scores with ZADD, because Redis may compute a geohash differently."""
     names = [member for member, _ in parse_geoadd(argv).pairs]
     scores = open_sorted_set(keys, argv[1]).scores(dict.fromkeys(names))
-    pairs = ((Double(score).digits(), member) for member, score in scores.items())
+    pairs = ((keys.context.double(score).digits(), member) for member, score in scores.items())
     return [[b"ZADD", argv[1], *chain.from_iterable(pairs)]]
 
 
@@ -451,7 +451,9 @@ def _sync_pending_entries(
         ]
         for (owner, delivered_ms, deliveries), some in groupby(pending, lambda each: each[1:])
     ]
-    if not found and group.find_consumer(consumer):
+    # No XCLAIM above creates a consumer that has got no entry.
+    known = group.find_consumer(consumer)
+    if known and (not found or known.active_ms == NEVER_ACTIVE):
         found.append([b"XGROUP", b"CREATECONSUMER", key, name, consumer])
     if gone:
         found.append([b"XACK", key, name, *gone])

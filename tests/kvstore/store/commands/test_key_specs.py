@@ -145,6 +145,7 @@ def test_server_finds_the_same_keys_in_a_command_as_redis_does(
         [b"COMMAND", b"GETKEYS", *argv]
         for spec, argv in islice(_requests(7), 5000)
         if argv != [b"PFMERGE", argv[1]]  # Redis runs this, but reports no key for it
+        and argv[-1].upper() != b"WITHSCORE"  # Redis 7.0 lacks this option
     ]
     with redis_server(tmp_path) as address, Connection(address, 2) as redis:
         theirs = redis.ask(b"".join(map(encode_request, requests)), len(requests))

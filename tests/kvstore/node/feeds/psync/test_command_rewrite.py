@@ -187,6 +187,14 @@ def test_poll_that_finds_nothing_creates_its_consumer_on_replicas() -> None:
     assert _spelled(effects) == "XGROUP CREATECONSUMER x g me"
 
 
+def test_xclaim_that_gets_nothing_creates_its_consumer_on_replicas() -> None:
+    setup = "XADD x 1-1 f v\nXGROUP CREATE x g 0\nXREADGROUP GROUP g me STREAMS x >"
+
+    effects = _effects(setup, "XCLAIM x g you 99999 1-1")
+
+    assert "XGROUP CREATECONSUMER x g you" in _spelled(effects)
+
+
 def test_xautoclaim_of_a_deleted_entry_is_replicated_as_xack() -> None:
     setup = "XADD x 1-1 f v\nXGROUP CREATE x g 0\nXREADGROUP GROUP g me STREAMS x >\nXDEL x 1-1"
 
