@@ -110,6 +110,7 @@ class Sandbox:
             self._redis_call_from_table,
             _sha1hex,
             lambda level, text: self.on_log(int(level), text),
+            lambda number: format_double(float(number)),
             version.encode(),
             major << 16 | minor << 8 | patch,
             self._lua.compile(_VARARGS, b"=varargs")(),

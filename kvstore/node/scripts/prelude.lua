@@ -1,5 +1,6 @@
 -- The Lua side of the sandbox: protected globals, the redis table, and conversion of replies.
-local ask, ask_long, sha1hex, write_log, version, version_number, load_safely, load_libraries, library_functions = ...
+local ask, ask_long, sha1hex, write_log, format_double, version, version_number,
+  load_safely, load_libraries, library_functions = ...
 local clock, error, getinfo, getmetatable, ipairs, next, pairs = os.clock, error, debug.getinfo, getmetatable, ipairs, next, pairs
 local rawget, select, setfenv, setmetatable, tostring, type = rawget, select, setfenv, setmetatable, tostring, type
 local byte, format, gsub, find, lower, sub = string.byte, string.format, string.gsub, string.find, string.lower, string.sub
@@ -327,7 +328,7 @@ end
 -- A script's writes are always replicated, whatever it requests.
 function redis.set_repl(...)
   if select("#", ...) ~= 1 then
-    error({err = "ERR redis.set_repl() requires two arguments."})
+    error({err = "ERR redis.set_repl() requires one argument."})
   elseif not (whole(...) >= 0 and whole(...) <= 3) then
     error({err = "ERR Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE."})
   end
@@ -412,7 +413,7 @@ local function encode_table(value, resp, depth)
   end
   field = rawget(value, "double")
   if type(field) == "number" then
-    local text = format("%.17g", field)
+    local text = format_double(field)
     return resp == 3 and "," .. text .. "\r\n" or bulk(text)
   end
   field = rawget(value, "map")

@@ -105,7 +105,7 @@ _NOT_DONE: Final = ". Nothing of it was done"
 
 # The commands without keys that scripts may call. _CALLABLE adds the commands on keys.
 _KEYLESS_COMMANDS: Final = frozenset(
-    ("SELECT", "TIME", "PING", "ECHO", "PUBLISH", "SPUBLISH", "WAITAOF", "INFO", "PUBSUB")
+    ("SELECT", "TIME", "PING", "ECHO", "PUBLISH", "SPUBLISH", "WAIT", "WAITAOF", "INFO", "PUBSUB")
 )
 _CALLABLE: Final = _KEYLESS_COMMANDS | {
     name
@@ -661,10 +661,9 @@ class ScriptRunner:
                 return [b"%d" % part for part in divmod(self._time_us, 1_000_000)]
             case "PING":
                 return argv[1] if len(argv) > 1 else SimpleString("PONG")
-            case "WAITAOF":
-                # Report 0 local and 0 replica fsyncs, because a script's writes are logged only
-                # after it ends.
-                return [0, 0]
+            case "WAIT" | "WAITAOF":
+                # No node has the script's writes yet, because they are logged only after it ends.
+                return 0 if spec.name == "WAIT" else [0, 0]
             case "ECHO":
                 return argv[1]
             case "INFO" | "PUBSUB":
@@ -808,12 +807,10 @@ def _user_from_permissions(permissions: bytes) -> User:
 def _check_permissions(user: User, spec: CommandSpec, argv: Argv) -> None:
     """Raise the script's ACL error if the user may not run the command."""
     if not user.is_unrestricted and (denial := user.denial(spec, argv)) is not None:
-        what = {
-            "command": "run this command or subcommand",
-            "key": "access at least one of the keys mentioned in the command arguments",
-            "channel": "access at least one of the channels mentioned in the command arguments",
-        }[denial.reason]
-        raise BadRequestError(f"The user executing the script can't {what}")
+        what = f"access a {denial.reason}"
+        if denial.reason == "command":
+            what = f"run the '{denial.object}' command"
+        raise BadRequestError(f"ACL failure in script: No permissions to {what}")
 
 
 _EVALS: Final = frozenset((b"EVALSHA", b"EVALSHA_RO", b"FCALL", b"FCALL_RO"))

@@ -369,9 +369,9 @@ def test_script_is_limited_to_its_users_permissions(server: TCPServer):
     acl(server, "SETUSER", "ann", *rules)
     ann = client(server, "ann", "pw")
     assert ann.eval("return redis.call('GET', KEYS[1])", 1, "a:1") is None
-    with pytest.raises(redis.ResponseError, match="can't run this command"):
+    with pytest.raises(redis.ResponseError, match="No permissions to run"):
         ann.eval("return redis.call('SET', KEYS[1], 'x')", 1, "a:1")
-    with pytest.raises(redis.ResponseError, match="can't access at least one of the keys"):
+    with pytest.raises(redis.ResponseError, match="No permissions to access a key"):
         ann.eval("return redis.call('GET', 'b')", 0)
 
 
@@ -426,7 +426,7 @@ def test_script_cannot_write_if_its_user_is_deleted_after_the_permission_check(
 
     monkeypatch.setattr(Attempt, "_to_script_request", delete_then_convert)
 
-    with pytest.raises(redis.ResponseError, match="can't run this command"):
+    with pytest.raises(redis.ResponseError, match="No permissions to run"):
         client(server, "ann", "pw").eval("return redis.call('SET', 'a:1', 'x')", 0)
     assert client(server).keys() == []
 

@@ -68,7 +68,7 @@ def test_daemonize_returns_only_once_the_server_accepts_connections(home):
         client.execute_command("ACL", "SETUSER", "default", "+flushall", "(+@all ~*)")
         with pytest.raises(redis.ResponseError, match="flushall"):
             client.flushall()
-        with pytest.raises(redis.ResponseError, match=r"flushall|can't run"):
+        with pytest.raises(redis.ResponseError, match="flushall"):
             client.eval("return redis.call('FLUSHALL')", 0)
         assert client.exists("k")
 

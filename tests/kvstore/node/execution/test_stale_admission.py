@@ -143,7 +143,7 @@ def test_in_flight_write_is_refused_if_its_permission_is_revoked(
 
     replies = replies_to(ann)
 
-    assert "-NOPERM" in replies or "The user executing the script can't" in replies
+    assert "-NOPERM" in replies or "ACL failure in script" in replies
     assert [*node.store.keys] == [b"q"]
     if path != "script":
         assert {reason for reason, _ in denials(server)} == {

@@ -151,7 +151,7 @@ def test_read_only_user_can_call_read_only_functions_but_not_load_libraries(
         hers.auth("", "ann")
         assert hers.fcall("counted", 1, "n") is None
         assert len(hers.function_list()) == 1
-        with pytest.raises(redis.ResponseError, match="can't run this command"):
+        with pytest.raises(redis.ResponseError, match="No permissions to run"):
             hers.fcall("count", 1, "n")
         with pytest.raises(redis.exceptions.NoPermissionError, match=r"function\|load"):
             hers.function_load(COUNT, replace=True)

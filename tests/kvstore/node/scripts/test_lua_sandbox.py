@@ -74,6 +74,7 @@ def run(sandbox: Sandbox, code: str, protocol: int = 2) -> str:
         ("return redis.error_reply('mistake')", "-ERR mistake"),
         ("return redis.error_reply('-MY mistake')", "-MY mistake"),
         ("return {double = 1.5}", "$3 1.5"),
+        ("return {{double = 0.1}, {double = 3}, {double = -1 / 0}}", "*3 $3 0.1 $1 3 $4 -inf"),
         ("return {KEYS[2], ARGV[1], #KEYS}", "*3 $2 k2 $2 a1 :2"),
         ("return redis.sha1hex('')", "$40 da39a3ee5e6b4b0d3255bfef95601890afd80709"),
         ("return select(2, pcall(loadstring('error(1)', '=a\\0b')))", "$6 a:1: 1"),

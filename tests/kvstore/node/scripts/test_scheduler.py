@@ -95,7 +95,8 @@ def test_primary_parses_a_write_command_from_a_script_only_once(
     assert (client.llen("q"), parse_int.call_count) == (1, 1)
 
 
-def test_waitaof_in_a_script_does_not_wait(connect: Connect) -> None:
+def test_wait_and_waitaof_in_a_script_do_not_wait(connect: Connect) -> None:
+    assert connect().eval("return redis.call('WAIT', 1, 0)", 0) == 0
     assert connect().eval("return redis.call('WAITAOF', 1, 1, 0)", 0) == [0, 0]
 
 
@@ -983,7 +984,7 @@ def test_queued_script_of_a_deleted_user_cannot_run_commands(
 
     server.service.scripts.submit([job])
 
-    assert "The user executing the script can't run" in str(ends.get(timeout=WAIT_TIMEOUT_S))
+    assert "ACL failure in script: No permissions to run" in str(ends.get(timeout=WAIT_TIMEOUT_S))
 
 
 @pytest.mark.usefixtures("connect")

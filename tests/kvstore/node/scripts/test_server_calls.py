@@ -77,4 +77,4 @@ def test_pubsub_and_info_in_a_script_need_acl_permission(node: Node, line: str) 
     client.call("ACL", "SETUSER", "ann", "on", ">password", "+eval")
     client.call("AUTH", "ann", "password")
 
-    assert "can't run this command" in str(client.ask("EVAL", READS, "0", *line.split()))
+    assert "No permissions to run" in str(client.ask("EVAL", READS, "0", *line.split()))
