@@ -139,7 +139,7 @@ cluster-announce-tls-port=0 cluster-preferred-endpoint-type=ip replica-announced
 shutdown-on-sigint=default shutdown-on-sigterm=default tls-ca-cert-dir= tls-ciphers= tls-ciphersuites=
 tls-client-cert-file= tls-client-key-file= tls-client-key-file-pass= tls-dh-params-file=
 tls-key-file-pass= tls-prefer-server-ciphers=no tls-protocols= tls-session-cache-size=20480
-tls-session-cache-timeout=300 tls-session-caching=yes
+tls-session-cache-timeout=300 tls-session-caching=yes hide-user-data-from-log=no locale-collate=
 """,
     "say ACL SETUSER name allchannels": "acl-pubsub-default=resetchannels",
     "the nodes know each other by --cluster-secret-file": "masterauth= masteruser=",
@@ -170,7 +170,7 @@ FIXED: Final = {
 # internals of Valkey or other Redis releases, or concern only replicas or Redis Cluster.
 UNLISTED: Final = """
 appendfsync replica-read-only replica-serve-stale-data tls-cluster tls-replication
-hide-user-data-from-log list-max-ziplist-entries list-max-ziplist-value aof-load-corrupt-tail-max-size
+list-max-ziplist-entries list-max-ziplist-value aof-load-corrupt-tail-max-size
 primaryauth primaryuser rdb-version-check stream-idmp-duration stream-idmp-maxsize
 array-slice-size array-sparse-kmax array-sparse-kmin vset-force-single-threaded-execution
 hash-min-template-entries hash-max-template-entries hash-rdb-load-min-template-entries
