@@ -38,6 +38,7 @@ from kvstore.text.progress_reports import ManagerError, Report
 EXPIRY_TOLERANCE_MS: Final = 1000  # expiries that differ by less count as equal
 # A large collection is built under a temporary name. If the tool is killed, that key expires.
 TEMPORARY_TTL_S: Final = 3600
+_COPY_LOST: Final = "its temporary copy was evicted or deleted; try again"
 
 # A database's number, all databases, or None for the only one that had matching keys.
 DatabaseChoice = int | Literal["all"] | None
@@ -152,15 +153,20 @@ class KeyRestore:
             for request in others:
                 _execute_all(client, request)
             # If the key was evicted or deleted, a later chunk has recreated it without a TTL.
-            if client.execute("PERSIST", temporary) != 1:
-                raise BadRequestError("its temporary copy was evicted or deleted; try again")
-            if expires_ms:
-                _, exists = _execute_all(
-                    client, ("PEXPIREAT", temporary, expires_ms), ("EXISTS", temporary)
-                )
-                if not exists:
-                    return False
-            return client.execute("RENAME" if self._force else "RENAMENX", temporary, key) != 0
+            if client.execute("TTL", temporary) == -1:
+                raise BadRequestError(_COPY_LOST)
+            # The temporary key loses its TTL and its name in one step, so it can't stay forever.
+            existed, renamed, _ = client.execute_transaction(
+                ("PEXPIREAT", temporary, expires_ms) if expires_ms else ("PERSIST", temporary),
+                ("RENAME" if self._force else "RENAMENX", temporary, key),
+                ("UNLINK", temporary),
+            )
+            if not existed:
+                raise BadRequestError(_COPY_LOST)
+            # The rename fails if the key has just expired.
+            if isinstance(renamed, KVError) and "no such key" not in str(renamed):
+                raise renamed
+            return renamed in ("OK", 1)
         finally:
             client.execute_many([("UNLINK", temporary)])
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Final, cast
 
 import pytest
 
@@ -113,6 +113,26 @@ def test_interrupted_restore_leaves_no_part_of_a_collection(
     restore(client, LONG_LIST)
 
     assert client.execute("LRANGE", "long", 0, -1) == ELEMENTS
+
+
+def test_temporary_copy_expires_whenever_the_tool_is_killed(
+    cluster: Cluster, client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ttls: list[object] = []
+    execute = KVStoreClient.execute
+    with cluster.resp(cluster.primary()) as other:
+
+        def execute_and_look(self: KVStoreClient, *argv: bytes | str | int) -> object:
+            reply = execute(self, *argv)
+            ttls.extend(
+                other.ask("TTL", key) for key in cast("list[bytes]", other.ask("KEYS", "long:*"))
+            )
+            return reply
+
+        monkeypatch.setattr(KVStoreClient, "execute", execute_and_look)
+        restore(client, LONG_LIST)
+
+    assert ttls and -1 not in ttls
 
 
 def test_only_the_chosen_database_is_written(client: KVStoreClient) -> None:
