@@ -32,6 +32,7 @@ OUTAGE_TIMEOUT_S: Final = 60.0  # long enough to outlast a failover of either si
 ROUND_S_MIN: Final = 0.2
 POLL_INTERVAL_S: Final = 0.5
 STATUS_INTERVAL_S: Final = 5.0
+CAUGHT_UP_S: Final = 3.0
 _OUTAGES: Final = (OSError, BusyError, NoPrimaryError, NotPrimaryError, OutcomeUnknownError)
 
 
@@ -72,6 +73,7 @@ class Follower:
         self._is_finishing = False
         self._polled_s = -math.inf  # when both sides last reported their changes
         self._status, self._status_s = "", -math.inf  # the last status line, and its time
+        self._behind_s = math.inf  # after the last round
         self._skipped_count = 0  # as last reported
 
     def run(self) -> None:
@@ -134,7 +136,7 @@ class Follower:
     ) -> None:
         """Copy in rounds until the end. Redis' writes up to the time ``copied_s`` are here already."""
         written_s = time.monotonic()  # when the last round with a write began
-        give_up_s = math.inf
+        give_up_s = self._behind_s = math.inf
         while True:
             self._notice_finish()
             is_finishing, began_s = self._is_finishing, time.monotonic()
@@ -172,27 +174,27 @@ class Follower:
 
     def _show_status(self, behind_s: float, written: list[bytes], is_quiet: bool) -> None:
         """Report how far behind the copy is, and when it is time to stop the applications."""
+        # If large keys keep changing, the rounds stop getting shorter before they are short.
+        is_catching_up = CAUGHT_UP_S < behind_s < self._behind_s * 0.8
+        self._behind_s = behind_s
+        if is_catching_up:
+            self._report(f"Catching up: {behind_s:.1f} s behind Redis.")
+            return
         if self._status and time.monotonic() - self._status_s < STATUS_INTERVAL_S:
             return
         if len(self._skipped) != self._skipped_count:
             self._skipped_count = len(self._skipped)
             self._report(self._skipped.save() or "No key is left out any more.")
-        if behind_s > STATUS_INTERVAL_S:
-            status = f"Catching up: {behind_s:.1f} s behind Redis."
-        elif self._is_finishing:
-            if not written:
-                return
-            status = f"Redis is still being written to, such as {format_key_names(written)}."
-        else:
+        if not self._is_finishing:
             lag = "Nothing changes in Redis" if is_quiet else f"{behind_s:.1f} s behind Redis"
             status = f"{lag}. To switch, stop your applications, then press Ctrl-C or send SIGTERM."
+        elif written:
+            status = f"Redis' last writes were to keys such as {format_key_names(written)}."
+        else:
+            return
         if status != self._status:
             self._report(status)
-        # Once the copy has caught up, that is said at once.
-        self._status, self._status_s = (
-            status,
-            -math.inf if behind_s > STATUS_INTERVAL_S else time.monotonic(),
-        )
+        self._status, self._status_s = status, time.monotonic()
 
     def _describe_clients(self) -> str:
         """Return a warning if the source has other clients than our two connections to each master."""

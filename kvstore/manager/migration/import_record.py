@@ -68,6 +68,7 @@ class ImportRecord:
         # Checkpoint less often than by default. Keys arrive in random order, so nearly every key
         # dirties a different page, and each checkpoint has to copy all dirty pages.
         self._db.execute("PRAGMA wal_autocheckpoint = 10000")
+        self._db.execute("PRAGMA cache_size = -65536")  # in KiB: enough for about a million keys
         if not self._db.execute("SELECT 1 FROM sqlite_master").fetchone():
             self._db.executescript(f"BEGIN; {_SCHEMA}")
             with self._db:

@@ -19,7 +19,6 @@ from kvstore.manager.migration.copying import BATCH_BYTES_MAX, batch_by_size
 from kvstore.manager.migration.key_value_record import NO_KEY, KeyCopy
 from kvstore.manager.migration.redis_connection import RedisConnection, connect_redis
 from kvstore.manager.migration.shard_router import ShardRouter, is_transient, key_request
-from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.protocol.slot_map import Shard
@@ -144,9 +143,7 @@ class ImportSource(ShardRouter):
         sizes: dict[bytes, int] = {}
         others, problems = list[bytes](), dict[bytes, str]()
         for key, length in self._ask_each(b"STRLEN", keys):
-            if len(key) > KEY_BYTES_MAX:
-                problems[key] = f"a key may have {KEY_BYTES_MAX} bytes at most"
-            elif isinstance(length, int) and length <= DATA_BYTES_MAX:
+            if isinstance(length, int) and length <= DATA_BYTES_MAX:
                 sizes[key] = length
             elif str(length).startswith("WRONGTYPE"):
                 others.append(key)
@@ -167,6 +164,12 @@ class ImportSource(ShardRouter):
             sizes[key] = BATCH_BYTES_MAX if isinstance(size, KVError) else cast(int, size or 0)
         for names in batch_by_size(sizes.items()):
             batch = self._read_batch({key: kinds.get(key) in _COLLECTIONS for key in names})
+            # A collection may have been created since STRLEN found no key, or a string.
+            raced = [key for key, why in batch.problems.items() if why.startswith("WRONGTYPE")]
+            for key in raced:
+                del batch.problems[key]
+            if raced:
+                yield from self.read(raced)
             yield batch._replace(streams={key for key in names if kinds.get(key) == "stream"})
 
     def _read_batch(self, is_dumped: dict[bytes, bool]) -> SourceBatch:

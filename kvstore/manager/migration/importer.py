@@ -23,6 +23,7 @@ from kvstore.manager.migration.key_value_record import (
 )
 from kvstore.manager.migration.redis_connection import PAGE_KEYS
 from kvstore.manager.migration.skipped_keys import SkippedKeys
+from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.store.data.rdb.serialization import RdbError, RdbReader, read_value
 from kvstore.text.progress_reports import ManagerError, pluralize
 
@@ -245,9 +246,9 @@ class Importer:
         for key, copy in batch.copies.items():
             row = rows.get(key, _NOT_IMPORTED)
             is_changed = self._is_changed(copy, row)
-            if number not in self._writers:
+            if why := self._explain_no_place(number, key):
                 if is_changed:
-                    problems[key] = f"there are {self._databases_count} databases here"
+                    problems[key] = why
             elif is_changed or key in suspects or key in retried:
                 writes[key] = Write(copy, row, key in batch.streams)
                 if is_changed and self._is_following and not _is_explained_by_expiry(copy, row):
@@ -264,6 +265,12 @@ class Importer:
         for key, why in problems.items():
             self._skipped.add(number, key, why)
         return [key for key in changed if key not in problems]
+
+    def _explain_no_place(self, number: int, key: bytes) -> str:
+        """Return why this cluster can't have such a key, or "" if it can."""
+        if number not in self._writers:
+            return f"there are {self._databases_count} databases here"
+        return f"a key may have {KEY_BYTES_MAX} bytes at most" if len(key) > KEY_BYTES_MAX else ""
 
     def _write(self, number: int, writes: Mapping[bytes, Write]) -> dict[bytes, str]:
         """Write and count these keys, and return why some were refused."""

@@ -245,6 +245,29 @@ def test_writes_made_here_are_kept_and_reported(single: Cluster, source: Any, he
     assert here.xpending("s", "g")["pending"] == 1
 
 
+def test_key_that_was_left_out_is_forgotten_once_redis_deletes_it(
+    single: Cluster, source: Any, here: Any
+) -> None:
+    source.set("n" * 70_000, "x")
+    with following(single, source) as run:
+        run.await_line("1 key could not be copied")
+        source.delete("n" * 70_000)
+        assert EQUAL in run.finish()
+
+    assert not [*Path().glob("*.left-out.jsonl")]
+
+
+def test_import_follows_through_a_failover_of_this_cluster(source: Any, here: Any) -> None:
+    run_commands(source, "MSET a 1 b 1; RPUSH list 1")
+    with Cluster(*SHORT_TIMERS) as cluster, following(cluster, source) as run:
+        cluster.kill(cluster.primary())
+        run_commands(source, "INCR a; DEL b; RPUSH list 2")
+        assert EQUAL in run.finish()
+
+        survivor = redis.Redis(port=cluster.address(cluster.primary()).port)
+        assert contents_of(survivor) == contents_of(source)
+
+
 def test_expiring_keys_do_not_delay_the_end(single: Cluster, source: Any, here: Any) -> None:
     """A key expires every 50 ms, for longer than the import would wait."""
     run_commands(source, "; ".join(f"SET k{n} x PX {50 * n}" for n in range(1, 2000)))
