@@ -34,6 +34,8 @@ from kvstore.store.data.rdb.serialization import RdbError
 NOT_OURS: Final = 2**62
 # A hash gets a new version whenever a field expires, which can happen again before the next attempt.
 ATTEMPTS_MAX: Final = 20
+# A larger dump is restored outside the script, because a script would parse it once more.
+INLINE_DUMP_BYTES_MAX: Final = 32 * 1024
 _NOT_IMPORTED: Final = ImportedKey()
 
 # KEYS: the key, the last receipt, and the key in which large values are built.
@@ -313,7 +315,7 @@ class ImportWriter:
 
 
 def _is_large(copy: KeyCopy) -> bool:
-    return len(copy.string or copy.dump) > BATCH_BYTES_MAX
+    return len(copy.dump) > INLINE_DUMP_BYTES_MAX or len(copy.string or b"") > BATCH_BYTES_MAX
 
 
 def _is_new_plain_string(write: Write) -> bool:

@@ -520,7 +520,7 @@ def test_import_interrupted_within_a_collection_is_completed_by_the_next_run(
     for element in elements:
         source.xadd("stream", {"f": element})
     monkeypatch.setattr(value_to_commands, "_CHUNK_BYTES", 300)
-    monkeypatch.setattr(import_writer, "BATCH_BYTES_MAX", 0)
+    monkeypatch.setattr(import_writer, "INLINE_DUMP_BYTES_MAX", 0)
     monkeypatch.setattr(import_writer, "DUMP_BYTES_MAX", 0)
 
     def interrupt(*_: object) -> None:
