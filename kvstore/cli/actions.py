@@ -295,10 +295,12 @@ def _import(operator: ClusterOperator, options: argparse.Namespace) -> None:
 def _follow_redis(operator: ClusterOperator, options: argparse.Namespace) -> None:
     """Run ``import --follow``. The first SIGINT or SIGTERM asks it to finish, and a second aborts."""
     source = getattr(options, "from")
-    if "://" not in source or options.cluster_secret_file:
+    if "://" not in source:
         raise ConfigError(
-            "--follow needs a login, and the URL of a running Redis, such as redis://10.0.0.9:6379"
+            "--follow needs the URL of a running Redis, such as redis://10.0.0.9:6379"
         )
+    if options.cluster_secret_file:
+        raise ConfigError("--cluster-secret-file is only for an ACL file. Leave it out")
     signals: list[int] = []
 
     def on_signal(number: int, _: object) -> None:

@@ -170,7 +170,10 @@ class Follower:
     def _notice_finish(self) -> None:
         if not self._is_finishing and self._should_finish():
             self._is_finishing = True
-            self._report("Finishing as soon as all writes are copied. Ctrl-C again aborts.")
+            self._report(
+                "Finishing as soon as your applications have stopped, and all writes are copied. "
+                "Ctrl-C again aborts."
+            )
 
     def _show_status(self, behind_s: float, written: list[bytes], is_quiet: bool) -> None:
         """Report how far behind the copy is, and when it is time to stop the applications."""

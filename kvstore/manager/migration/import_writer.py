@@ -13,9 +13,9 @@ was killed before it got the reply can tell later which keys are its own.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import chain, islice
+from itertools import chain, compress, islice
 from typing import Final, NamedTuple, cast
 
 from kvstore.client import KVStoreClient
@@ -24,6 +24,7 @@ from kvstore.errors import BadRequestError, KVError, MismatchError
 from kvstore.manager.migration.copying import BATCH_BYTES_MAX
 from kvstore.manager.migration.import_record import ImportedKey, ImportRecord
 from kvstore.manager.migration.key_value_record import NO_KEY, KeyCopy, is_expiring, read_dump
+from kvstore.manager.migration.redis_connection import PAGE_KEYS
 from kvstore.protocol.replies import Reply
 from kvstore.store.data.dump import DUMP_BYTES_MAX
 from kvstore.store.data.rdb.serialization import RdbError
@@ -36,6 +37,7 @@ NOT_OURS: Final = 2**62
 ATTEMPTS_MAX: Final = 20
 # A larger dump is restored outside the script, because a script would parse it once more.
 INLINE_DUMP_BYTES_MAX: Final = 32 * 1024
+HELPER_KEY_PREFIX: Final = b"kv-store:import:"
 _NOT_IMPORTED: Final = ImportedKey()
 
 # KEYS: the key, the last receipt, and the key in which large values are built.
@@ -105,7 +107,8 @@ class ImportWriter:
         self._record = record
         self._database = client.database
         self._first_receipt, self._last_receipt, self._staged = (
-            f"kv-store:import:{record.id}:{name}".encode() for name in ("first", "last", "value")
+            HELPER_KEY_PREFIX + f"{record.id}:{name}".encode()
+            for name in ("first", "last", "value")
         )
 
     def close(self) -> None:
@@ -136,6 +139,22 @@ class ImportWriter:
     def read_versions(self, keys: Sequence[bytes]) -> list[int]:
         """Return each key's version here, or 0 if it is missing. Raises KVError."""
         return [*map(_parse_version, self._client.execute_many([*map(_version_request, keys)]))]
+
+    def scan_pages(self) -> Iterator[list[bytes]]:
+        """Yield the names of all keys here, at most PAGE_KEYS at a time. Raises KVError."""
+        cursor = None
+        while cursor != b"0":
+            reply = self._client.execute("SCAN", cursor or 0, "COUNT", PAGE_KEYS)
+            cursor, keys = cast("tuple[bytes, list[bytes]]", reply)
+            for start in range(0, len(keys), PAGE_KEYS):
+                yield keys[start : start + PAGE_KEYS]
+
+    def filter_existing(self, keys: Sequence[bytes]) -> set[bytes]:
+        """Return those of these keys that exist here, apart from helper keys. Raises KVError."""
+        keys = [key for key in keys if not key.startswith(HELPER_KEY_PREFIX)]
+        if not keys or not self._client.execute("EXISTS", *keys):
+            return set()
+        return set(compress(keys, self.read_versions(keys)))
 
     def write(self, writes: Mapping[bytes, Write]) -> tuple[list[bytes], dict[bytes, str]]:
         """Return the keys that were written, and why others differ. Raises KVError."""
@@ -324,7 +343,7 @@ def _is_new_plain_string(write: Write) -> bool:
 
 def _describe_conflict(write: Write) -> str:
     if not write.last.digest:
-        return "it has another value here"
+        return "it exists only here" if write.copy == NO_KEY else "it has another value here"
     if write.to_record()[:2] == write.last[:2]:
         return "it was changed here since its import"
     return "it was changed in Redis and here since the last import"

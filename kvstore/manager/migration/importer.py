@@ -174,9 +174,12 @@ class Importer:
             self._copy_batch(number, batch, rows)
 
     def find_changed_here(self, on_page: Callable[[], None]) -> set[bytes]:
-        """Return the imported keys whose version here is not the recorded one."""
+        """Return the keys that are not here as the record says, also those that it does not have."""
         found: set[bytes] = set()
-        for number in self._writers:
+        for number, writer in self._writers.items():
+            for page in writer.scan_pages():
+                on_page()
+                found |= self._filter_unrecorded(number, page, self._record.load(number, page))
             for page in self._record.pages(number):
                 on_page()
                 found |= self._filter_changed_here(number, page)
@@ -185,9 +188,16 @@ class Importer:
     def _filter_changed_here(self, number: int, keys: Collection[bytes]) -> set[bytes]:
         rows = self._record.load(number, keys)
         versions = self._writers[number].read_versions([*rows]) if rows else []
-        return {
+        return self._filter_unrecorded(number, keys, rows) | {
             key for key, found in zip(rows, versions, strict=True) if found != rows[key].version
         }
+
+    def _filter_unrecorded(
+        self, number: int, keys: Collection[bytes], rows: Mapping[bytes, ImportedKey]
+    ) -> set[bytes]:
+        """Return those of these keys that exist here although no import has written them."""
+        writer = self._writers.get(number)
+        return writer.filter_existing([key for key in keys if key not in rows]) if writer else set()
 
     # ---- Some keys ----
 

@@ -25,8 +25,12 @@ _NO_PROXY: Final = "If it is a proxy, name the server behind it"
 
 
 def _access_error(error: AccessError) -> ManagerError:
-    hint = "" if isinstance(error, ForbiddenError) else " Its password belongs into REDISCLI_AUTH"
-    return ManagerError(f"Redis answers: {error}{hint}")
+    hint = (
+        "Allow that in Redis, or name another user, as in redis://USER@HOST"
+        if isinstance(error, ForbiddenError)
+        else "Check the password in REDISCLI_AUTH, and the user in redis://USER@HOST"
+    )
+    return ManagerError(f"Redis answers: {str(error).rstrip('.')}. {hint}")
 
 
 def connect_redis(url: str, option: str) -> RedisConnection:

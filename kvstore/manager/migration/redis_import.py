@@ -17,6 +17,7 @@ import sqlite3
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
+from typing import Final
 
 from kvstore.client import KVStoreClient
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, database_count
@@ -33,6 +34,11 @@ from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.settings.address import Address
 from kvstore.text.manual_links import cluster_command
 from kvstore.text.progress_reports import ManagerError, Report, pluralize
+
+_CURE: Final = (
+    "Stop what writes here, make these keys equal on both sides, and run the same command again. "
+    "Or start anew: empty this cluster, and delete the files redis-*"
+)
 
 
 def import_keys(
@@ -90,7 +96,9 @@ def import_keys(
                 report(sentence)
             if left_out := skipped.save():
                 raise ManagerError(
-                    f"the two sides are not equal: {left_out}" if follow_until else left_out
+                    f"the two sides are not equal: {left_out}\n{_CURE}"
+                    if follow_until
+                    else left_out
                 )
         except (OSError, KVError, sqlite3.Error) as error:
             raise ManagerError(

@@ -178,7 +178,7 @@ def test_import_from_a_live_redis_copies_its_keys_and_lists_those_it_skips(
     source.move("elsewhere", 3)
     for wrong in ("", "wrong"):
         monkeypatch.setenv("REDISCLI_AUTH", wrong)
-        assert "Its password belongs into REDISCLI_AUTH" in run_import(single, source)
+        assert "Check the password in REDISCLI_AUTH" in run_import(single, source)
     monkeypatch.setenv("REDISCLI_AUTH", PASSWORD)
     output = run_import(single, source)
     assert {key: here.get(key) for key in VALUES} == VALUES

@@ -245,6 +245,21 @@ def test_writes_made_here_are_kept_and_reported(single: Cluster, source: Any, he
     assert here.xpending("s", "g")["pending"] == 1
 
 
+def test_keys_that_exist_only_here_make_the_sides_unequal(
+    single: Cluster, source: Any, here: Any
+) -> None:
+    source.set("both", 1)
+    here.set("before", 1)
+    with following(single, source) as run:
+        here.rpush("meanwhile", 1)
+        output = run.finish()
+
+    assert "not equal: 2 keys" in output and "it exists only here" in output
+    assert here.delete("before", "meanwhile") == 2
+    with following(single, source) as run:
+        assert EQUAL in run.finish()
+
+
 def test_key_that_was_left_out_is_forgotten_once_redis_deletes_it(
     single: Cluster, source: Any, here: Any
 ) -> None:
