@@ -547,7 +547,7 @@ class KVStoreClient:
         return self._pool.run(lambda connection: connection.execute(packed)) if packed else []
 
     def execute_transaction(self, *requests: Sequence[Argument]) -> list[Reply]:
-        """Execute the writes in one transaction, and return their replies. Raises KVError."""
+        """Execute the commands in one transaction, and return their replies. Raises KVError."""
         for argv in requests:
             # Reject invalid arguments before sending anything. EXEC does not roll back, so if one
             # command failed on the server, the other would still take effect.

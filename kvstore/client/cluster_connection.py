@@ -22,7 +22,9 @@ from kvstore.errors import (
     BadRequestError,
     ChangesGoneError,
     KVError,
+    MovedAwayError,
     NoPrimaryError,
+    NotPrimaryError,
     OutcomeUnknownError,
 )
 from kvstore.failover.blocking import complete
@@ -45,6 +47,7 @@ from kvstore.failover.nodes import KnownNode, cluster_id_of
 from kvstore.failover.outage import Deadline, Outage
 from kvstore.failover.session import PENDING, UNCONFIRMED_POP, Pop, Session
 from kvstore.protocol.replies import Reply
+from kvstore.protocol.slot_map import SLOTS
 from kvstore.store.commands.registry import has_write_subcommand, lookup, wait_ms
 from kvstore.version import LOGGED_MESSAGES_LEVEL
 
@@ -212,6 +215,9 @@ class ClusterConnection(FailoverConnection):
         """Return the reply for the caller. Raises a LinkError if it says to continue elsewhere."""
         if not isinstance(reply, KVError):
             return reply
+        if isinstance(reply, NotPrimaryError):
+            # In session mode, a node says MOVED only after a migration. A change of primary is RESUME.
+            return MovedAwayError([(SLOTS - 1, reply.address_for_slot(0))])
         self._check_batch_goes_on(text := str(reply))
         if not is_lost_reply(text):
             return reply

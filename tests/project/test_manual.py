@@ -179,7 +179,7 @@ ANSWERS: Final = {
     "the leader keeps changing": "Frequent elections",
     "I forgot the admin password": "resetpass",
     "locked out after ACL change": "resetpass",
-    "which redis version does it report": "`INFO` and scripts say",
+    "which redis version does it report": "`INFO` and scripts report",
     "does RedisInsight work": "Redis Commander",
     "is sidekiq 7 supported": "Sidekiq 6.4 and 7.3",
     "delete a huge key without blocking": "redis-cli UNLINK",

@@ -276,6 +276,7 @@ def test_import_from_one_redis_cluster_node_copies_the_keys_of_all_shards(
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("error::pytest.PytestUnhandledThreadExceptionWarning")
 def test_migration_under_load_applies_each_write_exactly_once(
     nodes: Cluster, target: Any, here: Any
 ) -> None:
