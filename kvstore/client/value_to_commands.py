@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from itertools import chain
 from typing import Final
 
@@ -135,11 +135,17 @@ def _stream_in_chunks(key: bytes, stream: StreamValue) -> tuple[StreamValue, lis
     else:
         return stream, []
     last_id = stream.entries[count - 1][0] if count else 0
-    first = StreamValue(stream.entries[:count], last_id, 0, count, [])
+    # XCLAIM can't make an entry pending that was deleted, so such entries come with the RESTORE.
+    ids = {number for number, _ in stream.entries}
+    groups = [
+        group._replace(pending=[each for each in group.pending if each.id not in ids])
+        for group in stream.groups
+    ]
+    first = StreamValue(stream.entries[:count], last_id, 0, count, groups)
     requests: list[Request] = []
     script: list[bytes | str | int] = []
     size_bytes = 0
-    for command in _stream_remainder_commands(key, stream, count):
+    for command in _stream_remainder_commands(key, stream, count, ids):
         script += (len(command), *command)
         size_bytes += sum(len(arg) for arg in command if isinstance(arg, bytes))
         if size_bytes > _SCRIPT_BYTES:
@@ -148,21 +154,20 @@ def _stream_in_chunks(key: bytes, stream: StreamValue) -> tuple[StreamValue, lis
     return first, [*requests, ("EVAL", _RUN_COMMANDS_SCRIPT, 1, key, *script)]
 
 
-def _stream_remainder_commands(key: bytes, stream: StreamValue, count: int) -> Iterator[Request]:
+def _stream_remainder_commands(
+    key: bytes, stream: StreamValue, count: int, ids: Container[int]
+) -> Iterator[Request]:
     """Yield the commands that complete a stream whose first ``count`` entries are stored already.
 
-    They add the other entries, the metadata and the consumer groups, as Redis' AOF rewrite does.
+    They add the other entries, the metadata, and the pending entries that have one of the ``ids``.
     """
     for number, args in stream.entries[count:]:
         yield "XADD", key, format_id(number), *args
     deleted_id = format_id(stream.deleted_id_max)
     numbers = "ENTRIESADDED", stream.entries_added, "MAXDELETEDID", deleted_id
     yield "XSETID", key, format_id(stream.last_id), *numbers
-    for name, last_id, entries_read, consumers, pending, _ in stream.groups:
-        read = -1 if entries_read is None else entries_read
-        yield "XGROUP", "CREATE", key, name, format_id(last_id), "ENTRIESREAD", read
-        for consumer in consumers:
-            yield "XGROUP", "CREATECONSUMER", key, name, consumer
-        for number, delivered_ms, deliveries, consumer in pending:
-            state = "TIME", delivered_ms, "RETRYCOUNT", deliveries, "FORCE", "JUSTID"
-            yield "XCLAIM", key, name, consumer, 0, format_id(number), *state
+    for group in stream.groups:
+        for number, delivered_ms, deliveries, consumer in group.pending:
+            if number in ids:
+                state = "TIME", delivered_ms, "RETRYCOUNT", deliveries, "FORCE", "JUSTID"
+                yield "XCLAIM", key, group.name, consumer, 0, format_id(number), *state

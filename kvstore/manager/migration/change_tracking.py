@@ -7,6 +7,7 @@ SWAPDB, XSETID and consumer groups, so these are noticed by the call counts of I
 from __future__ import annotations
 
 import time
+from collections import Counter
 from contextlib import ExitStack, closing
 from typing import Final, NamedTuple, cast
 
@@ -69,8 +70,7 @@ class KeyTracker:
 class _Counters(NamedTuple):
     """What one master has counted since its statistics were reset."""
 
-    commands: int
-    swaps: int
+    calls: Counter[str]  # by command
     silent_stream_commands: int
 
 
@@ -105,9 +105,10 @@ class SourceChanges:
             raise StaleComparisonError("Redis was restarted, has failed over, or has moved slots")
         former, self._counters = self._counters, self._read_counters()
         for before, now in zip(former, self._counters, strict=True):
-            if now.commands < before.commands:
+            # The total may have grown back since a reset, unlike the count of our own SUBSCRIBE.
+            if before.calls - now.calls:
                 raise StaleComparisonError("the statistics of Redis were reset")
-            if now.swaps != before.swaps:
+            if now.calls["swapdb"] != before.calls["swapdb"]:
                 raise StaleComparisonError("Redis has swapped two databases")
             self._has_stream_commands |= now.silent_stream_commands != before.silent_stream_commands
 
@@ -130,6 +131,10 @@ class SourceChanges:
                 raise NoPrimaryError(
                     f"{master.address} is a replica of {info['master_host']}:{info['master_port']}, and may lack writes"
                 )
+            if self._redis.has_lost_replica(info):
+                raise NoPrimaryError(
+                    f"{master.address} has lost a replica, which may have become the master"
+                )
             if not (calls := master.command_calls()):
                 raise KVError("its INFO commandstats is empty")
             streams = [
@@ -137,5 +142,5 @@ class SourceChanges:
                 for name, n in calls.items()
                 if name[0] == "x" and name.partition("|")[0] not in _HARMLESS
             ]
-            found.append(_Counters(sum(calls.values()), calls.get("swapdb", 0), sum(streams)))
+            found.append(_Counters(Counter(calls), sum(streams)))
         return found

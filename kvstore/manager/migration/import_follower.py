@@ -140,12 +140,15 @@ class Follower:
         while True:
             self._notice_finish()
             is_finishing, began_s = self._is_finishing, time.monotonic()
+            # A master that is getting its first slot has keys already, but is not tracked yet.
+            if is_finishing and (why := self._redis.describe_migrating_slots()):
+                raise StaleComparisonError(why)
             names, checks_streams = changes.take()
             names_here |= here.fetch_names()
             self._polled_s = time.monotonic()
             written = self._importer.copy_changed(names, names_here, checks_streams=checks_streams)
             names_here.clear()
-            if self._importer.copy_functions():
+            if self._importer.copy_functions(checks_here=is_finishing):
                 written.append(b"FUNCTION")
             if written:
                 written_s = began_s

@@ -62,6 +62,7 @@ class ImportSource(ShardRouter):
         self._report = report
         self._database = 0
         self.has_exact_expiries = True  # False once the source has refused PEXPIRETIME
+        self._replica_counts: dict[str, int] = {}  # as first seen, by the master's replication id
         self._is_interrupted = False  # whether a scan stopped before it had seen all keys
         # Whether the source's key count can be higher than what SCAN returns, because it includes
         # expired keys. That is so for a Redis replica, and for a KV Store node, which is the only
@@ -108,6 +109,11 @@ class ImportSource(ShardRouter):
     def run_ids_text(self) -> str:
         """Return the masters' run ids as one string, which changes if a master restarts."""
         return " ".join(sorted(self.run_ids()))
+
+    def has_lost_replica(self, info: dict[str, str]) -> bool:
+        """Return whether a master's INFO replication shows fewer replicas than it did at first."""
+        count = sum("state=online" in value for value in info.values())
+        return count < self._replica_counts.setdefault(info.get("master_replid", ""), count)
 
     def evicted_count(self) -> int:
         """Return how many keys the masters have evicted since they were started."""
@@ -223,16 +229,16 @@ class ImportSource(ShardRouter):
         """
         for _ in range(SCAN_PASSES_MAX):
             self._is_interrupted = False
-            before = self.run_ids_text(), [*self._master_by_slot], self._migrating_slots()
+            before = self.run_ids_text(), [*self._master_by_slot], self.describe_migrating_slots()
             for address in self._master_addresses():
                 yield from self._scan_shard(address)
-            after = self.run_ids_text(), self._master_by_slot, self._migrating_slots()
+            after = self.run_ids_text(), self._master_by_slot, self.describe_migrating_slots()
             if not self._is_interrupted and before == after and not after[-1]:
                 return
             self._report(
                 "All keys are compared again: slots have moved, or a server was restarted."
             )
-            self._retry(self._migrating_slots)
+            self._retry(self.describe_migrating_slots)
         raise ManagerError(
             "Redis keeps moving slots or losing masters. Wait until that is over, then import again"
         )
@@ -274,7 +280,7 @@ class ImportSource(ShardRouter):
             self._drop_connection(address, error)
             return 0
 
-    def _migrating_slots(self) -> str:
+    def describe_migrating_slots(self) -> str:
         """Return a message if a slot is migrating or a master is down, or else ""."""
         if not self.is_cluster:
             return ""

@@ -50,9 +50,10 @@ local function read_version()
   return string.match(reply.err, '^MISMATCH (%d+)') or error(reply)
 end
 local function hash_groups()
-  local parts = {{redis.call('XINFO', 'STREAM', key)[8]}}
+  local stream = redis.call('XINFO', 'STREAM', key)
+  local parts = {{stream[8], stream[10], stream[12]}}
   for _, group in ipairs(redis.call('XINFO', 'GROUPS', key)) do
-    table.insert(parts, table.concat({{group[2], group[4], group[8]}}, ' '))
+    table.insert(parts, table.concat({{group[2], group[4], group[8], tostring(group[10])}}, ' '))
     for _, entry in ipairs(redis.call('XPENDING', key, group[2], '-', '+', group[6])) do
       table.insert(parts, table.concat({{entry[1], entry[2], entry[4]}}, ' '))
     end
@@ -127,12 +128,14 @@ class ImportWriter:
             )
             fields = cast("list[bytes]", self._client.execute("HGETALL", self._last_receipt))
             groups = dict(zip(fields[::2], fields[1::2], strict=True))
+            # If the transaction wrote nothing, a missing key was not deleted here afterwards.
+            has_written = last != first + 1
             for (key, row), version in zip(pending.items(), versions, strict=True):
                 if first < version < last:
                     found[key] = row._replace(
                         version=version, groups=groups.get(b"groups of " + key, b"")
                     )
-                elif not version or (version > last and row.digest):
+                elif has_written and (not version or (version > last and row.digest)):
                     found[key] = row._replace(version=NOT_OURS)
         self._record.record_imported(self._database, found)
 
@@ -313,8 +316,8 @@ class ImportWriter:
         self._record.record_pending(self._database, batch, rows)
         try:
             return self._client.execute_transaction(
-                ("SET", self._first_receipt, batch),
                 ("DEL", self._last_receipt),
+                ("SET", self._first_receipt, batch),
                 *requests,
                 ("HSET", self._last_receipt, "batch", batch),
             )[2:-1]

@@ -73,13 +73,14 @@ class Importer:
                 self._writers[number] = ImportWriter(self._client.in_database(number), self._record)
         return sorted(self._databases)
 
-    def copy_functions(self) -> bool:
+    def copy_functions(self, *, checks_here: bool = False) -> bool:
         """Copy the changes of Redis' function libraries, and return whether there were any.
 
+        With ``checks_here``, this cluster's libraries are compared even if Redis' have not changed.
         Raises ManagerError if a library was changed on both sides, after copying the others.
         """
         theirs = self._redis.libraries()
-        if theirs == self._libraries:
+        if theirs == self._libraries and not checks_here:
             return False
         last, conflicts = self._record.libraries(), []
         ours = parse_libraries(self._client.execute("FUNCTION", "LIST", "WITHCODE"))

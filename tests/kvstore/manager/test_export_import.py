@@ -124,7 +124,7 @@ def test_large_exported_stream_is_reloaded_intact_in_chunks(
     here.xgroup_create("stream", "group", ids[10])
     here.xgroup_createconsumer("stream", "group", "idle")
     here.xreadgroup("group", "busy", {"stream": ">"}, count=5)
-    here.xdel("stream", ids[-1], ids[5])
+    here.xdel("stream", ids[-1], ids[5], ids[12])  # The last of these stays pending.
     here.pexpireat("stream", 4_102_444_800_000)
     before = facts_of_stream(here)
     path = tmp_path / "all.jsonl"
@@ -471,6 +471,20 @@ def test_resumed_import_keeps_writes_to_the_keys_of_its_last_transaction(
 
 
 @pytest.mark.proof
+def test_resumed_import_copies_the_keys_of_a_transaction_that_wrote_nothing(
+    single: Cluster, source: redis.Redis, here: redis.Redis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """New strings are written together, and not at all if one of them exists."""
+    source.mset({"a": "1", "b": "2", "taken": "3"})
+    here.set("taken", "here")
+    with interrupted_transaction(monkeypatch, is_written=True):
+        run_import(single, source, force=True)
+
+    assert "1 key could not be copied" in run_import(single, source)
+
+    assert here.exists("a", "b") == 2
+
+
 def test_second_import_updates_a_collection_that_is_too_large_for_dump(
     single: Cluster, source: redis.Redis, here: redis.Redis
 ) -> None:

@@ -192,6 +192,18 @@ def test_all_keys_are_compared_again_if_changes_have_no_names(
     assert contents_of(here) == contents_of(source)
 
 
+def test_swap_is_noticed_if_a_busy_source_resets_its_statistics(
+    single: Cluster, source: Any, here: Any
+) -> None:
+    source.set("k", "v")
+    with following(single, source) as run:
+        busy = "for _ = 1, 100000 do redis.call('GET', 'k') end"
+        source.pipeline().swapdb(0, 1).config_resetstat().eval(busy, 0).execute()
+        assert EQUAL in run.finish()
+
+    assert contents_of(here) == contents_of(source)
+
+
 @pytest.mark.parametrize("is_saved", [True, False])
 def test_restarted_source_is_followed_unless_it_has_lost_most_keys(
     single: Cluster, here: Any, tmp_path: Path, is_saved: bool
@@ -222,6 +234,22 @@ def test_source_that_became_a_replica_is_never_called_equal(
         output = run.finish()
 
     assert f"is a replica of 127.0.0.1:{port}" in output and EQUAL not in output
+
+
+def test_source_whose_replica_was_promoted_is_never_called_equal(
+    single: Cluster, source: Any, here: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Sentinel demotes the old master only seconds after a forced failover."""
+    monkeypatch.setattr(import_follower, "OUTAGE_TIMEOUT_S", 0.5)
+    source.config_set("repl-diskless-sync-delay", 0)
+    (tmp_path / "other").mkdir()
+    with real_redis(tmp_path / "other", "--replicaof", "127.0.0.1", str(port_of(source))) as port:
+        eventually(lambda: "online" in str(source.info("replication")), "the replica is in sync")
+        with following(single, source) as run:
+            run_commands(redis.Redis(port=port), "REPLICAOF NO ONE; SET k new")
+            output = run.finish()
+
+    assert "has lost a replica" in output and EQUAL not in output
 
 
 def test_writes_made_here_are_kept_and_reported(single: Cluster, source: Any, here: Any) -> None:
@@ -283,6 +311,32 @@ def test_import_follows_through_a_failover_of_this_cluster(source: Any, here: An
         assert contents_of(survivor) == contents_of(source)
 
 
+@pytest.mark.parametrize(
+    "change", ["XSETID s 1-1 ENTRIESADDED 9", "XGROUP SETID s g 0 ENTRIESREAD 1"]
+)
+def test_stream_counter_that_was_set_here_is_kept(
+    single: Cluster, source: Any, here: Any, change: str
+) -> None:
+    run_commands(source, "XADD s 1-1 f v; XGROUP CREATE s g 0")
+    with following(single, source) as run:
+        run_commands(here, change)
+        run_commands(source, "XADD s 2-2 f v")
+        assert "not equal: 1 key could not be copied" in run.finish()
+
+    assert here.xlen("s") == 1
+
+
+def test_function_that_was_deleted_here_is_reported(
+    single: Cluster, source: Any, here: Any
+) -> None:
+    source.function_load(LIBRARY)
+    with following(single, source) as run:
+        here.function_flush()
+        output = run.finish()
+
+    assert "'lib' was changed here" in output and EQUAL not in output
+
+
 def test_expiring_keys_do_not_delay_the_end(single: Cluster, source: Any, here: Any) -> None:
     """A key expires every 50 ms, for longer than the import would wait."""
     run_commands(source, "; ".join(f"SET k{n} x PX {50 * n}" for n in range(1, 2000)))
@@ -333,23 +387,48 @@ def test_source_that_cannot_be_followed_is_still_imported(
     assert here.get("k") == b"v"
 
 
-def test_redis_cluster_is_followed_while_a_slot_moves(
-    single: Cluster, here: Any, tmp_path: Path
-) -> None:
+@contextmanager
+def redis_cluster(parent: Path, *slot_ranges: str) -> Iterator[list[Any]]:
+    """Yield clients of two masters. The second has no slots if only one range is given."""
     with ExitStack() as stack:
         shards: list[Any] = []
         buses = find_free_ports(2)
-        for bus, slots in zip(buses, ("0 8191", "8192 16383"), strict=True):
-            (directory := tmp_path / str(bus)).mkdir()
+        for bus in buses:
+            (directory := parent / str(bus)).mkdir()
             flags = "--cluster-enabled", "yes", "--cluster-port", str(bus)
             shards.append(redis.Redis(port=stack.enter_context(real_redis(directory, *flags))))
-            run_commands(shards[-1], f"CLUSTER ADDSLOTSRANGE {slots}")
-        low, high = shards
-        run_commands(low, f"CLUSTER MEET 127.0.0.1 {port_of(high)} {buses[1]}")
+        for shard, slots in zip(shards, slot_ranges, strict=False):
+            run_commands(shard, f"CLUSTER ADDSLOTSRANGE {slots}")
+        run_commands(shards[0], f"CLUSTER MEET 127.0.0.1 {port_of(shards[1])} {buses[1]}")
         eventually(
             lambda: all(each.cluster("info")["cluster_state"] == "ok" for each in shards),
             "it is up",
         )
+        yield shards
+
+
+def test_import_does_not_end_while_a_slot_moves_to_a_new_master(
+    single: Cluster, here: Any, tmp_path: Path
+) -> None:
+    with redis_cluster(tmp_path, "0 16383") as (old, new), following(single, old) as run:
+        old_id, new_id = (each.execute_command("CLUSTER", "MYID").decode() for each in (old, new))
+        run_commands(new, f"CLUSTER SETSLOT 3300 IMPORTING {old_id}")
+        run_commands(old, f"CLUSTER SETSLOT 3300 MIGRATING {new_id}")
+        run_commands(new, "ASKING; SET b new")
+        run.finishes.set()
+        run.await_line("has migrating slots")
+        for each in new, old:
+            run_commands(each, f"CLUSTER SETSLOT 3300 NODE {new_id}")
+        assert EQUAL in run.finish()
+
+    assert here.get("b") == b"new"
+
+
+def test_redis_cluster_is_followed_while_a_slot_moves(
+    single: Cluster, here: Any, tmp_path: Path
+) -> None:
+    with redis_cluster(tmp_path, "0 8191", "8192 16383") as shards:
+        low, high = shards
         low.set("b", "old")  # in slot 3300
         with following(single, low) as run:
             high.set("a", "new")
