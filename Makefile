@@ -80,7 +80,7 @@ COUNT ?= 20
 whole-system:  ## the whole program on a simulated kernel: COUNT=20 seeds from SEED=1 on
 	$(PYTHON) -m tests.simulated.whole_system --seed $(SEED) --count $(COUNT)
 
-bench:  ## compare this cluster with etcd and Redis: SET and GET, then what applications send
+bench:  ## compare this cluster with etcd and Redis: a session, a rate limit and a lock, then other traffic
 	$(PYTHON) -m benchmarks.compare
 	$(PYTHON) -m benchmarks.traffic
 

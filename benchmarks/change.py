@@ -24,7 +24,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 
 from benchmarks.harness.doc_tables import format_number, markdown_table
-from benchmarks.harness.report import print_progress
+from benchmarks.harness.report import add_only_option, print_progress
 from benchmarks.harness.systems import KVCluster, scratch_directory, source_tree
 from benchmarks.harness.workload import IN_SESSION, WORKLOADS, Cost, LoadError, Workload
 from cluster_manager import ManagerError
@@ -100,18 +100,9 @@ def format_table(pairs: Mapping[Workload, Sequence[Pair]]) -> str:
 
 
 def _parse_args() -> argparse.Namespace:
-    names = " ".join(workload.name for workload in ALL_WORKLOADS)
-
-    def matching_workloads(text: str) -> list[Workload]:
-        found = [workload for workload in ALL_WORKLOADS if text in workload.name]
-        if not found:
-            raise argparse.ArgumentTypeError(f"{text!r} is in none of: {names}")
-        return found
-
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.change",
         description=__doc__,
-        epilog=f"workloads: {names}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
@@ -124,13 +115,7 @@ def _parse_args() -> argparse.Namespace:
     parser.add_argument(
         "--seconds", type=float, default=2.0, help="of each run (default: %(default)s)"
     )
-    parser.add_argument(
-        "--only",
-        type=matching_workloads,
-        default=list(ALL_WORKLOADS),
-        metavar="WORD",
-        help="workloads with WORD in the name (default: all)",
-    )
+    add_only_option(parser, {workload.name: workload for workload in ALL_WORKLOADS})
     args = parser.parse_args()
     if args.rounds < 1 or args.seconds <= 0:
         parser.error("--rounds and --seconds must be more than 0")

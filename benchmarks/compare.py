@@ -1,18 +1,18 @@
 """Compares KV Store, etcd and Redis under the same load, in one run, on this machine.
 
     python -m benchmarks.compare --quick
-    python -m benchmarks.compare --only set-50c --systems kv,redis
+    python -m benchmarks.compare --only session,lock --systems kv,redis
 
-**What it measures**: requests per second and their latency (p50, p99), as seen by one load process
-that is connected to the primary. Each system has three nodes, and syncs every write to disk on a
-majority before it answers, except for ``redis-everysec``, which is Redis as most people run it.
-Keys and values have 16 bytes. The systems alternate in each round, so that a slow minute of the machine
-hits all of them, and the table shows medians.
+**What it measures**: how many sessions, rate limits and locks a second one load process gets from
+the primary, and how long each takes (p50, p99). ``harness/everyday_loads.py`` has their requests.
+One more row has a plain SET of 16 bytes. Each system has three nodes, and syncs every write to disk
+on a majority before it answers, except for ``redis-everysec``, which is Redis as most people run
+it. The systems alternate in each round, so that a slow minute of the machine hits all of them, and
+the table shows medians.
 
-**The load**: every load tool uses one thread. redis-benchmark asks this cluster, and Redis for GET,
-with random keys. h2load asks etcd over gRPC, with one key for each run. ``wait_load.py`` asks Redis
-for SET, with a WAIT 1 after each SET or each pipeline. "Pipelined" means 16 requests in flight on
-each connection, for etcd 16 streams.
+**The load**: one thread of Python loads every system, etcd over gRPC. Redis gets a WAIT 1 in each
+round trip that writes. "Pipelined" means 16 in flight on each connection, for etcd 16 streams. A
+rate with "≥" is a lower bound: the load generator was busy for most of the run.
 
 **What it does not measure**: a network, because clients, nodes and disks share one machine. The
 nodes compete for its cores, and all sync to one disk. Redis' GET promises less than the others,
@@ -26,13 +26,16 @@ from __future__ import annotations
 
 import argparse
 import itertools
+import statistics
 import sys
+import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.harness.report import (
+    add_only_option,
     add_record_option,
     machine_facts,
     print_progress,
@@ -40,7 +43,7 @@ from benchmarks.harness.report import (
     rounded,
 )
 from benchmarks.harness.systems import SYSTEMS, System, scratch_directory
-from benchmarks.harness.workload import WORKLOADS, LoadError, Sample, Workload, median
+from benchmarks.harness.workload import COMPARED_WORKLOADS, LoadError, Sample, Workload, median
 from cluster_manager import ManagerError
 
 
@@ -54,28 +57,32 @@ class Effort(NamedTuple):
 
 FULL = Effort(rounds=5, seconds=2.0, keys=100_000)
 QUICK = Effort(rounds=1, seconds=1.0, keys=10_000)
+WARM_UP_S = 0.1
+BUSY_SHARE_MAX = 0.75  # of a core, for the load generator
 
 
-Samples = dict[tuple[Workload, str], list[Sample]]  # by workload and system
+# By workload and system, each with the share of the time for which the load generator was busy.
+Samples = dict[tuple[Workload, str], list[tuple[Sample, float]]]
 
 
 def main() -> int:
     args = _parse_args()
     effort = QUICK if args.quick else FULL
-    workloads = [workload for workload in WORKLOADS if args.only in workload.name]
+    effort = effort._replace(seconds=args.seconds or effort.seconds)
     if args.record and (missing := describe_unavailable(args.systems)):
         sys.exit(f"{missing}. Install what is missing first, or compare without --record")
     with scratch_directory() as directory:
         machine = machine_facts(directory)
-        samples, versions, failed = measure(args.systems, workloads, effort, directory)
+        samples, versions, failed = measure(args.systems, args.only, effort, directory)
     if not samples:
         sys.exit("Nothing was measured.")
     throughput = [
         {
             "workload": workload.name,
             "system": system,
-            "median": rounded(median(runs)),
-            "runs": [rounded(run) for run in runs],
+            "median": rounded(median([run for run, _ in runs])),
+            "runs": [rounded(run) for run, _ in runs],
+            "is_lower_bound": statistics.median(busy for _, busy in runs) > BUSY_SHARE_MAX,
         }
         for (workload, system), runs in samples.items()
     ]
@@ -108,7 +115,7 @@ def measure(
             stack.callback(system.stop)
             try:
                 system.start(directory / system.name)
-                system.fill(effort.keys)
+                system.prepare(effort.keys)
             except (LoadError, ManagerError, OSError) as error:
                 print_progress(f"{system.name} is left out: {error}")
                 failed = True
@@ -121,12 +128,16 @@ def measure(
             if workload.op not in system.ops:
                 continue
             try:
+                if number == 1:
+                    system.measure(workload, effort.keys, WARM_UP_S)
+                before_s = time.process_time()
                 sample = system.measure(workload, effort.keys, effort.seconds)
+                busy_share = (time.process_time() - before_s) / effort.seconds
             except LoadError as error:
                 print_progress(f"{system.name}, {workload.title}: {error}")
                 failed = True
                 continue
-            samples.setdefault((workload, system.name), []).append(sample)
+            samples.setdefault((workload, system.name), []).append((sample, busy_share))
             print_progress(f"round {number}: {system.name}, {workload.title}: {sample.rps:,.0f} /s")
     return samples, versions, failed
 
@@ -143,7 +154,6 @@ def _parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.compare",
         description="This cluster, etcd and Redis under the same load, on this machine.",
-        epilog=f"workloads: {' '.join(w.name for w in WORKLOADS)}",
     )
     parser.add_argument("--quick", action="store_true", help="one round of one second")
     parser.add_argument(
@@ -153,9 +163,8 @@ def _parse_args() -> argparse.Namespace:
         metavar="NAME,...",
         help=f"which of {','.join(names)}",
     )
-    parser.add_argument(
-        "--only", default="", metavar="WORD", help="workloads with WORD in the name"
-    )
+    parser.add_argument("--seconds", type=float, help=f"of each run (default: {FULL.seconds:g})")
+    add_only_option(parser, {workload.name: workload for workload in COMPARED_WORKLOADS})
     add_record_option(parser)
     return parser.parse_args()
 

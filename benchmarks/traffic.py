@@ -1,7 +1,7 @@
 """Measures what applications send (sessions, scripts, pub/sub, queues) here and with Redis.
 
     python -m benchmarks.traffic --quick
-    python -m benchmarks.traffic --only queue
+    python -m benchmarks.traffic --only ttl,queue
     git worktree add ../before HEAD~3
     python -m benchmarks.traffic --against ../before    # did a change help?
 
@@ -10,8 +10,8 @@ and with "everysec". No WAIT is sent, so Redis promises less than KV Store. The 
 in each round, and a run counts only if its work was done.
 
 A cell shows requests per second, and in brackets the processor time of a request in microseconds,
-summed over all processes of the system. A job, or a transaction with its WATCH and GET, counts as
-one request. Trust the processor time more: other programs on the machine change it less.
+summed over all processes of the system. A job, a transaction with its WATCH and GET, or a GET with
+its EXPIRE counts as one request. Trust the processor time more: other programs change it less.
 
 A rate with "≥" is a lower bound: the load generator used more processor time than the primary.
 """
@@ -30,7 +30,13 @@ from typing import Final, NamedTuple
 import psutil
 import redis
 
-from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
+from benchmarks.harness.report import (
+    add_only_option,
+    add_record_option,
+    machine_facts,
+    print_progress,
+    report,
+)
 from benchmarks.harness.systems import (
     KVCluster,
     RedisEverysec,
@@ -60,7 +66,7 @@ class Effort(NamedTuple):
     seconds: float  # of each run
 
 
-FULL: Final = Effort(rounds=3, seconds=0.6)
+FULL: Final = Effort(rounds=5, seconds=0.6)
 QUICK: Final = Effort(rounds=1, seconds=0.1)
 
 
@@ -186,12 +192,6 @@ def _wait_until_idle(servers: Sequence[psutil.Process]) -> None:
 
 
 def _parse_args() -> argparse.Namespace:
-    def matching_loads(text: str) -> list[Load]:
-        if found := [load for load in LOADS if text in load.name]:
-            return found
-        names = " ".join(load.name for load in LOADS)
-        raise argparse.ArgumentTypeError(f"{text!r} is in none of: {names}")
-
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.traffic",
         description=__doc__,
@@ -199,13 +199,7 @@ def _parse_args() -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--quick", action="store_true", help="one short round: rough figures")
-    parser.add_argument(
-        "--only",
-        type=matching_loads,
-        default=LOADS,
-        metavar="WORD",
-        help="loads with WORD in the name (default: all)",
-    )
+    add_only_option(parser, {load.name: load for load in LOADS})
     parser.add_argument(
         "--against",
         type=source_tree,

@@ -28,7 +28,13 @@ from benchmarks.harness.library_tables import (
     defaults_rows,
     faults_rows,
 )
-from benchmarks.harness.workload import BASELINE, RECONNECTING, WORKLOADS, Workload
+from benchmarks.harness.workload import (
+    BASELINE,
+    COMPARED_WORKLOADS,
+    RECONNECTING,
+    WORKLOADS,
+    Workload,
+)
 from docs.tables import DOCS, insert_into_page
 
 RESULTS: Final = Path(__file__).parents[1] / "results"
@@ -66,40 +72,55 @@ SYSTEMS: Final = {
     "redis": "Redis, always + WAIT 1",
     "redis-everysec": "Redis, everysec",
 }
+MAIN_SYSTEMS: Final = tuple(system for system in SYSTEMS if not system.startswith("kv-"))
 
 
 def _medians(figures: Figures) -> dict[tuple[str, str], Figures]:
     """The median of all runs, by workload and system."""
-    return {(run["workload"], run["system"]): run["median"] for run in figures["throughput"]}
+    return {
+        (run["workload"], run["system"]): run["median"]
+        | {"sign": "≥ " if run.get("is_lower_bound") else ""}
+        for run in figures["throughput"]
+    }
+
+
+def _format_rate(median: Figures) -> str:
+    return f"{median['sign']}{median['rps']:,.0f}"
 
 
 def compare_table(figures: Figures) -> str:
     return _systems_table(
-        "requests/s (p50 / p99, ms)",
+        "a second (p50 / p99, ms)",
         figures,
-        WORKLOADS,
-        lambda run: f"{run['rps']:,.0f} ({run['p50_ms']:.1f} / {run['p99_ms']:.1f})",
+        COMPARED_WORKLOADS,
+        lambda run: f"{_format_rate(run)} ({run['p50_ms']:.1f} / {run['p99_ms']:.1f})",
     )
 
 
 def results_table(figures: Figures) -> str:
     """Format the manual's one table of absolute rates, and the times of lone requests."""
-    systems = [system for system in SYSTEMS if not system.startswith("kv-")]
     rates = _systems_table(
-        "requests/s (p99, ms)",
+        "a second (p99, ms)",
         figures,
-        WORKLOADS,
-        lambda run: f"{run['rps']:,.0f} ({run['p99_ms']:.1f})",
-        systems,
+        COMPARED_WORKLOADS,
+        lambda run: f"{_format_rate(run)} ({run['p99_ms']:.1f})",
+        MAIN_SYSTEMS,
     )
     times = _systems_table(
         "median time, ms",
         figures,
-        [workload for workload in WORKLOADS if workload.in_flight == 1],
+        [workload for workload in COMPARED_WORKLOADS if workload.in_flight == 1],
         lambda run: f"{run['p50_ms']:.2f}",
-        systems,
+        MAIN_SYSTEMS,
     )
-    return f"{rates}\n\n{times}"
+    method = f"{figures['note']} {describe_machine(figures)}"
+    return f"{rates}\n\n{times}\n\n{textwrap.fill(method, PAGE_COLUMNS)}"
+
+
+def headline_table(figures: Figures) -> str:
+    """Format the README's rates: those of many connections without pipelines."""
+    workloads = [each for each in COMPARED_WORKLOADS if each.connections > each.pipeline == 1]
+    return _systems_table("a second", figures, workloads, _format_rate, MAIN_SYSTEMS)
 
 
 def ratios_table(figures: Figures) -> str:
@@ -111,7 +132,7 @@ def ratios_table(figures: Figures) -> str:
         if any(measured == system for _, measured in medians)
     ]
     rows = []
-    for workload in WORKLOADS:
+    for workload in COMPARED_WORKLOADS:
         runs = [medians.get((workload.name, system)) for system in systems]
         if any(runs):
             own = medians[workload.name, "kv"]["rps"]
@@ -142,11 +163,15 @@ def _systems_table(
 
 
 def _compare_panels(figures: Figures) -> Panels:
-    """SET on the left, GET on the right."""
+    """One connection on the left, many on the right."""
     medians = _medians(figures)
-    for workload in sorted(WORKLOADS, key=lambda workload: workload.in_flight):
-        found = {system: medians.get((workload.name, system)) for system in SYSTEMS}
-        bars = [Bar(SYSTEMS[system], run["rps"], system) for system, run in found.items() if run]
+    for workload in COMPARED_WORKLOADS:
+        found = {system: medians.get((workload.name, system)) for system in MAIN_SYSTEMS}
+        bars = [
+            Bar(SYSTEMS[system], run["rps"], system, run["sign"])
+            for system, run in found.items()
+            if run
+        ]
         if bars:
             yield workload.title, bars
 
@@ -192,15 +217,14 @@ def traffic_table(figures: Figures) -> str:
 
 
 def traffic_ratios_table(figures: Figures) -> str:
-    """Format each load's rate relative to Redis. SET and GET are in ``results_table``."""
+    """Format each load's rate relative to Redis."""
     others = ("always", "everysec")
     rows = [
         [
             load["title"],
             *(_rate_ratio_cell(load["systems"]["kv"], load["systems"][n]) for n in others),
         ]
-        for name, load in figures["loads"].items()
-        if name not in ("set", "get")
+        for load in figures["loads"].values()
     ]
     return markdown_table(
         ["KV Store's rate, relative to", *map(TRAFFIC_SYSTEMS.__getitem__, others)], rows
@@ -892,12 +916,12 @@ def job_rates_table(figures: Figures) -> str:
 
 
 def commands_summary(compare: Figures, costs: Figures) -> str:
-    """Say for the README how much faster Redis does SET and GET, and what other commands cost."""
+    """Say for the README how much faster Redis is at everyday work, and what commands cost."""
     medians = _medians(compare)
-    names = (workload.name for workload in WORKLOADS)
+    names = [name for name, system in medians if system == "redis-everysec"]
     ratios = [medians[name, "redis-everysec"]["rps"] / medians[name, "kv"]["rps"] for name in names]
     text = (
-        f"A Redis that syncs only once a second does `SET` and `GET` {min(ratios):.0f} to "
+        f"From one connection to pipelines, a Redis that syncs only once a second was {min(ratios):.0f} to "
         f"{max(ratios):.0f} times as fast as KV Store. {cost_ratios_summary(costs)}"
     )
     return textwrap.fill(text, PAGE_COLUMNS, break_on_hyphens=False)
@@ -945,8 +969,7 @@ STYLE: Final = """\
 text { font: 13px system-ui, sans-serif; fill: #1f2328 }
 .title { font-weight: 600 }
 .page { fill: #ffffff }
-.kv { fill: #3b82f6 } .kv-secondary, .kv-learner { fill: #60a5fa }
-.kv-lease { fill: #93c5fd } .etcd { fill: #0d9488 } .redis { fill: #d97706 }
+.kv { fill: #3b82f6 } .etcd { fill: #0d9488 } .redis { fill: #d97706 }
 .redis-everysec { fill: #fbbf24 }
 @media (prefers-color-scheme: dark) { .page { fill: #0d1117 } text { fill: #e6edf3 } }"""
 
@@ -957,6 +980,7 @@ class Bar(NamedTuple):
     label: str
     value: float
     kind: str  # its colour in STYLE
+    sign: str  # before the value
 
 
 Panels = Iterator[tuple[str, Sequence[Bar]]]  # with their titles
@@ -981,7 +1005,7 @@ def render_chart(
                 parts += [
                     f'<text x="{x}" y="{y}">{bar.label}</text>',
                     f'<rect class="{bar.kind}" x="{begin}" y="{y - 13}" width="{length}" height="17"/>',
-                    f'<text x="{begin + length + 6}" y="{y}">{format_number(bar.value)}</text>',
+                    f'<text x="{begin + length + 6}" y="{y}">{bar.sign}{format_number(bar.value)}</text>',
                 ]
         top += LINE * (max(len(bars) for _, bars in row) + 1) + 12
     head = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {top + 8}">'
@@ -1023,7 +1047,6 @@ def load_results(name: str) -> Figures:
 
 # The tables that name no version of their own, by marker: their results, and their format.
 PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
-    "compare": ("compare", results_table),
     "traffic": ("traffic", traffic_ratios_table),
     "applications": ("applications", application_ratios_table),
     "exactly_once": ("exactly_once", exactly_once_summary),
@@ -1041,11 +1064,16 @@ PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
 
 def describe_machine(figures: Figures) -> str:
     machine = figures["machine"]
+    return (
+        f"On {machine['date']}, the machine had {machine['cores']} cores ({machine['processor']}) and "
+        f"{machine['python']}, and a synced write of 4 KiB took {machine['fdatasync_4k_p50_ms']} ms."
+    )
+
+
+def describe_usual_version(figures: Figures) -> str:
     text = (
-        f"Unless a table names another version, it is of KV Store {machine['version']}, measured on "
-        f"{machine['date']}. The machine has "
-        f"{machine['cores']} cores ({machine['processor']}) and {machine['python']}, and a synced write of "
-        f"4 KiB takes {machine['fdatasync_4k_p50_ms']} ms. Other versions may have run on other machines."
+        f"Unless a table names another version, it is of KV Store {figures['machine']['version']}. "
+        f"{describe_machine(figures)} Other versions may have run on other machines."
     )
     return textwrap.fill(text, PAGE_COLUMNS)
 
@@ -1055,7 +1083,9 @@ def render_tables() -> dict[str, str]:
     compare, costs = load_results("compare"), load_results("command_costs")
     cache = load_results("full_cache")
     found = {
-        "speed": f"{job_rates_table(load_results('applications'))}\n\n{commands_summary(compare, costs)}",
+        "compare": results_table(compare),
+        "speed": f"{headline_table(compare)}\n\n{commands_summary(compare, costs)}",
+        "jobs": job_rates_table(load_results("applications")),
         "failures": failovers_table(
             load_results("redis_clients"), COMPARED, ("kill -9", "SIGSTOP")
         ),
@@ -1070,7 +1100,7 @@ def render_tables() -> dict[str, str]:
         "full_cache": f"{markdown_table(*cache_summary(cache))}\n\n{cache['note']}",
         "size": size_summary(load_results("connections"), load_results("large_data")),
         "library_defaults": describe_library_defaults(load_results("library_defaults")),
-        "machine": describe_machine(compare),
+        "machine": describe_usual_version(costs),
     }
     for marker, (name, table) in PAGE_TABLES.items():
         figures = load_results(name)

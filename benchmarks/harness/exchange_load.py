@@ -10,12 +10,14 @@ Rule 2: a run ends when the consumers have received everything, not when it has 
 
 from __future__ import annotations
 
+import math
 import selectors
 import socket
+import sys
 import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, closing
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from benchmarks.harness.workload import LoadError, Sample, percentile
 from kvstore.protocol.resp import ReplyParser, encode_request
@@ -28,14 +30,45 @@ Steps = Generator[Requests, list[Any], None]
 Exchange = Callable[[], Steps]
 
 
+class Codec(Protocol):
+    """The protocol of one connection."""
+
+    @property
+    def greeting(self) -> Sequence[bytes]:
+        """A request that a new connection sends before it is timed, or nothing."""
+
+    def encode(self, requests: Requests) -> bytes: ...
+
+    def decode(self, data: bytes) -> list[Any]:
+        """Return the replies that ``data`` completes."""
+
+
+class RespCodec:
+    """The protocol of KV Store and Redis."""
+
+    greeting = (b"PING",)
+
+    def __init__(self) -> None:
+        self._parser = ReplyParser()
+
+    def encode(self, requests: Requests) -> bytes:
+        return b"".join(map(encode_request, requests))
+
+    def decode(self, data: bytes) -> list[Any]:
+        self._parser.feed(data)
+        return self._parser.take()
+
+
 class Connection:
     """A connection that runs one exchange at a time."""
 
-    def __init__(self, sock: socket.socket, exchange: Exchange) -> None:
+    def __init__(
+        self, sock: socket.socket, exchange: Exchange, codec: type[Codec] = RespCodec
+    ) -> None:
         self.socket = sock
         self.began_s = 0.0
         self._exchange = exchange
-        self._parser = ReplyParser()
+        self._codec = codec()
         self._replies: list[Any] = []
         self._replies_due = 0
 
@@ -46,8 +79,7 @@ class Connection:
 
     def receive(self) -> bool:
         """Read what has arrived, and send the next requests. True if the exchange has ended."""
-        self._parser.feed(_read(self.socket))
-        for reply in self._parser.take():
+        for reply in self._codec.decode(_read(self.socket)):
             if isinstance(reply, Exception):
                 raise LoadError(f"error reply: {reply}")
             self._replies.append(reply)
@@ -61,7 +93,7 @@ class Connection:
 
     def _send(self, requests: Requests) -> None:
         self._replies, self._replies_due = [], len(requests)
-        self.socket.sendall(b"".join(map(encode_request, requests)))
+        self.socket.sendall(self._codec.encode(requests))
 
 
 class Worker:
@@ -96,13 +128,16 @@ class Subscriber:
         return messages
 
 
-def connect(stack: ExitStack, port: int, count: int) -> list[socket.socket]:
-    """Open connections that ``stack`` closes. Each has had a reply, so its setup is over."""
+def connect(
+    stack: ExitStack, port: int, count: int, codec: type[Codec] = RespCodec
+) -> list[socket.socket]:
+    """Open connections that ``stack`` closes. After the reply to its greeting, the setup of each is over."""
     sockets = []
     for _ in range(count):
         sock = stack.enter_context(socket.create_connection(("127.0.0.1", port), STALL_S_MAX))
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        _call(sock, [b"PING"])
+        if greeting := codec().greeting:
+            _call(sock, greeting)
         sockets.append(sock)
     return sockets
 
@@ -110,38 +145,46 @@ def connect(stack: ExitStack, port: int, count: int) -> list[socket.socket]:
 def run_exchanges(
     sockets: Sequence[socket.socket],
     exchange: Exchange,
-    count: int,
+    count: int = sys.maxsize,
     consumers: Sequence[Worker | Subscriber] = (),
     deliveries: int = 0,
+    *,
+    seconds: float = math.inf,
+    codec: type[Codec] = RespCodec,
 ) -> Sample:
-    """Run ``count`` exchanges, and wait until the consumers have got ``deliveries`` in all."""
-    connections = [Connection(sock, exchange) for sock in sockets[:count]]
+    """Run ``count`` exchanges, and wait until the consumers have got ``deliveries`` in all.
+
+    No exchange begins after ``seconds``.
+    """
+    connections = [Connection(sock, exchange, codec) for sock in sockets[:count]]
     latencies_s: list[float] = []
-    delivered = 0
+    begun, delivered = len(connections), 0
     with closing(selectors.DefaultSelector()) as selector:
         for client in (*connections, *consumers):
             selector.register(client.socket, selectors.EVENT_READ, client)
         start_s = time.perf_counter()
         for connection in connections:
             connection.begin()
-        while len(latencies_s) < count or delivered < deliveries:
+        while len(latencies_s) < begun or delivered < deliveries:
             if not (events := selector.select(STALL_S_MAX)):
                 raise LoadError(
-                    f"stalled after {len(latencies_s)} of {count} requests "
+                    f"stalled after {len(latencies_s)} of {begun} requests "
                     f"and {delivered} of {deliveries} deliveries"
                 )
             for client in (key.data for key, _ in events):
                 if not isinstance(client, Connection):
                     delivered += client.consume()
                 elif client.receive():
-                    latencies_s.append(time.perf_counter() - client.began_s)
-                    if len(latencies_s) + len(connections) <= count:
+                    now_s = time.perf_counter()
+                    latencies_s.append(now_s - client.began_s)
+                    if begun < count and now_s - start_s < seconds:
+                        begun += 1
                         client.begin()
         took_s = time.perf_counter() - start_s
     if delivered != deliveries:
         raise LoadError(f"{delivered} deliveries instead of {deliveries}")
     p50_ms, p99_ms = (percentile(latencies_s, share) * 1000 for share in (0.50, 0.99))
-    return Sample(count / took_s, p50_ms, p99_ms)
+    return Sample(begun / took_s, p50_ms, p99_ms)
 
 
 def _call(sock: socket.socket, request: Sequence[bytes]) -> None:

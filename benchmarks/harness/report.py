@@ -15,11 +15,13 @@ import sys
 import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from benchmarks.harness import doc_tables
 from benchmarks.harness.workload import Cost, Sample, percentile
 from kvstore.version import PROGRAM
+
+Row = TypeVar("Row")
 
 FSYNC_TRIALS: Final = 200
 FSYNC_BYTES: Final = 4096
@@ -79,6 +81,26 @@ def add_record_option(parser: argparse.ArgumentParser) -> None:
         "--record",
         action="store_true",
         help="replace the figures in benchmarks/results, which `make tables` shows in the docs",
+    )
+
+
+def add_only_option(parser: argparse.ArgumentParser, rows: Mapping[str, Row]) -> None:
+    """Add ``--only``, whose value is the list of the rows that it chooses by their names."""
+    names = " ".join(rows)
+
+    def matching_rows(text: str) -> list[Row]:
+        words = text.split(",")
+        for word in words:
+            if not any(word in name for name in rows):
+                raise argparse.ArgumentTypeError(f"{word!r} is in none of: {names}")
+        return [row for name, row in rows.items() if any(word in name for word in words)]
+
+    parser.add_argument(
+        "--only",
+        type=matching_rows,
+        default=[*rows.values()],
+        metavar="WORD,...",
+        help=f"the rows with one of these words in their name (default: all): {names}",
     )
 
 

@@ -3,9 +3,8 @@
 Rule 1: each system has three nodes, on 127.0.0.1 and free ports, with their data in a directory of
 its own.
 Rule 2: every system syncs each write to disk on a majority before it answers. Redis has no such
-mode; ``appendfsync always`` with ``WAIT 1`` after each SET comes nearest.
-Rule 3: a run counts only if the data is there afterwards, because load tools take errors for
-answers.
+mode; ``appendfsync always`` with ``WAIT 1`` after each write comes nearest.
+Rule 3: a run counts only if its replies, or the data afterwards, show that its work was done.
 Rule 4: a process is stopped by the handle or the manager that started it, never by its name.
 """
 
@@ -19,7 +18,6 @@ import math
 import random
 import shutil
 import statistics
-import struct
 import subprocess
 import sys
 import tempfile
@@ -32,8 +30,10 @@ from typing import Protocol
 import psutil
 import redis
 
+from benchmarks.harness.everyday_loads import WAIT, EtcdApplication, RedisApplication
 from benchmarks.harness.session_load import set_in_sessions
 from benchmarks.harness.workload import (
+    EVERYDAY_OPS,
     IN_SESSION,
     KEY_PREFIX,
     VALUE_BYTES,
@@ -42,7 +42,6 @@ from benchmarks.harness.workload import (
     Sample,
     Workload,
     make_key,
-    percentile,
 )
 from cluster_manager import ClusterManager
 from kvstore.manager.local_node_registry import LocalNode
@@ -66,7 +65,8 @@ ETCD_FILL_KEYS = 100  # etcd takes at most 128 operations in a transaction
 TRIAL_S = 0.3
 TOOL_S_MAX = 600
 EXPECTED_KEYS = 100  # that the check after a run should find
-H2LOAD_WARM_UP = "500ms"
+ETCD_LEASE_S = 3600
+ALL_OPS = (*EVERYDAY_OPS, "SET")
 
 
 class System(Protocol):
@@ -83,8 +83,8 @@ class System(Protocol):
 
     def version(self) -> str: ...
 
-    def fill(self, keys: int) -> None:
-        """Write every key once."""
+    def prepare(self, keys: int) -> None:
+        """Write every key and every session once."""
 
     def measure(self, workload: Workload, keys: int, seconds: float) -> Sample:
         """Load the system for about ``seconds``. Raises LoadError if the run does not count."""
@@ -130,12 +130,15 @@ def require_programs(*programs: str) -> None:
 
 
 def run_tool(
-    argv: Sequence[str], standard_input: str = "", environment: Mapping[str, str] | None = None
+    argv: Sequence[str],
+    standard_input: str = "",
+    environment: Mapping[str, str] | None = None,
+    cwd: Path = ROOT,
 ) -> str:
     """The standard output of a program. If it fails, raises LoadError with its output."""
     done = subprocess.run(
         argv,
-        cwd=ROOT,
+        cwd=cwd,
         env=environment,
         input=standard_input,
         capture_output=True,
@@ -220,9 +223,8 @@ def _load_errors() -> Iterator[None]:
         raise LoadError(f"the Redis client failed: {error!r}") from error
 
 
-def fill_by_resp(port: int, keys: int, value_bytes: int = VALUE_BYTES) -> None:
-    value = b"." * value_bytes
-    step = max(1, min(FILL_KEYS, FILL_BYTES // value_bytes))
+def fill_by_resp(port: int, keys: int, value: bytes = b"." * VALUE_BYTES) -> None:
+    step = max(1, min(FILL_KEYS, FILL_BYTES // len(value)))
     with _load_errors(), redis.Redis(host=HOST, port=port) as client:
         for first in range(0, keys, step):
             numbers = range(first, min(first + step, keys))
@@ -465,10 +467,10 @@ class ProxyProcess:
 
 
 class KVCluster:
-    """This project's cluster with its default settings, under redis-benchmark."""
+    """This project's cluster with its default settings."""
 
     name = "kv"
-    ops: tuple[str, ...] = ("SET", "GET")
+    ops: tuple[str, ...] = ALL_OPS
     flags: tuple[str, ...] = ()
 
     def __init__(self, nodes: int = NODES, tree: Path = ROOT, spawn: Spawn = psutil.Popen) -> None:
@@ -505,13 +507,17 @@ class KVCluster:
         return str(query_node(self.manager.addresses[0], "STATUS")["version"])
 
     def fill(self, keys: int, value_bytes: int = VALUE_BYTES) -> None:
-        fill_by_resp(self.port, keys, value_bytes)
+        fill_by_resp(self.port, keys, b"." * value_bytes)
+
+    def prepare(self, keys: int) -> None:
+        self.fill(keys)
+        RedisApplication().fill(self.port)
 
     def measure(self, workload: Workload, keys: int, seconds: float) -> Sample:
-        return self.measure_cost(workload, keys, seconds).sample
+        return RedisApplication().measure(self.port, workload, keys, seconds)
 
     def measure_cost(self, workload: Workload, keys: int, seconds: float) -> Cost:
-        """``measure``, with the processor time and the memory that it took."""
+        """Run redis-benchmark, and add the processor time and the memory that it took."""
         servers = self.servers()
         sample, (primary_us, *others_us) = self._load.run(
             self.port, workload, keys, seconds, servers
@@ -528,7 +534,7 @@ class KVLeaseCluster(KVCluster):
     """KV Store with ``--read-mode lease``: reads need no quorum round, but trust the clocks."""
 
     name = "kv-lease"
-    ops: tuple[str, ...] = ("GET",)
+    ops: tuple[str, ...] = ("session",)
     flags: tuple[str, ...] = ("--read-mode", "lease")
 
 
@@ -536,17 +542,19 @@ class KVSecondary(KVCluster):
     """KV Store through a secondary, as used by clients that know any one node."""
 
     name = "kv-secondary"
+    ops: tuple[str, ...] = ("session",)
 
     def measure(self, workload: Workload, keys: int, seconds: float) -> Sample:
         primary = primary_of(self.manager)
         secondary = next(node for node in self.manager.nodes if node.node_id != primary.node_id)
-        return self._load.run(secondary.port, workload, keys, seconds)[0]
+        return RedisApplication().measure(secondary.port, workload, keys, seconds)
 
 
 class KVLearner(KVCluster):
     """KV Store through a learner, as used by clients with one on their own machine."""
 
     name = "kv-learner"
+    ops: tuple[str, ...] = ("session",)
 
     def start(self, directory: Path) -> None:
         super().start(directory)
@@ -559,7 +567,7 @@ class KVLearner(KVCluster):
         return {"primary": primary, "secondary": secondary, "learner": learner}
 
     def measure(self, workload: Workload, keys: int, seconds: float) -> Sample:
-        return self._load.run(self.manager.node("learner").port, workload, keys, seconds)[0]
+        return RedisApplication().measure(self.ports()["learner"], workload, keys, seconds)
 
 
 # ---- Redis ---------------------------------------------------------------------------------------
@@ -573,13 +581,13 @@ class RedisReplicas:
     """
 
     name = "redis"
-    ops: tuple[str, ...] = ("SET", "GET")
+    ops: tuple[str, ...] = ALL_OPS
     fsync = "always"
+    application = RedisApplication(WAIT)
 
     def __init__(self) -> None:
         self._ports: list[int] = []
         self._processes = Processes()
-        self._load = RedisBenchmark()
 
     @property
     def port(self) -> int:
@@ -618,25 +626,12 @@ class RedisReplicas:
     def fill(self, keys: int) -> None:
         fill_by_resp(self._ports[0], keys)
 
-    def measure(self, workload: Workload, keys: int, seconds: float) -> Sample:
-        if workload.op == "GET":
-            return self._load.run(self._ports[0], workload, keys, seconds)[0]
-        return self._write_and_wait(workload, keys, seconds)
+    def prepare(self, keys: int) -> None:
+        self.fill(keys)
+        self.application.fill(self.port)
 
-    def _write_and_wait(self, workload: Workload, keys: int, seconds: float) -> Sample:
-        value = random_value(workload)
-        output = run_tool(
-            [
-                *(sys.executable, "-m", "benchmarks.harness.wait_load"),
-                *("--port", str(self._ports[0]), "--seconds", str(seconds)),
-                *("--connections", str(workload.connections)),
-                *("--pipeline", str(workload.pipeline)),
-                *("--value", value, "--keys", str(keys)),
-            ]
-        )
-        sample = Sample(**json.loads(output))
-        check_by_resp(self._ports[0], keys, value.encode(), sample.rps * seconds)
-        return sample
+    def measure(self, workload: Workload, keys: int, seconds: float) -> Sample:
+        return self.application.measure(self.port, workload, keys, seconds)
 
     def stop(self) -> None:
         self._processes.stop()
@@ -650,36 +645,28 @@ class RedisEverysec(RedisReplicas):
 
     name = "redis-everysec"
     fsync = "everysec"
-
-    def measure(self, workload: Workload, keys: int, seconds: float) -> Sample:
-        return self._load.run(self._ports[0], workload, keys, seconds)[0]
+    application = RedisApplication()
 
 
 # ---- etcd ----------------------------------------------------------------------------------------
 
 
 class EtcdCluster:
-    """etcd with its default settings, loaded by h2load: gRPC is HTTP/2 with bodies made here.
-
-    h2load sends the same body again and again, so each run writes or reads one key of those that
-    ``fill`` has made. That favours etcd: random keys, sent by a slower generator, cost it up to 6
-    %. Pipelined requests are streams on one connection, as with gRPC clients.
-    """
+    """etcd with its default settings. Pipelined requests are streams on one gRPC connection."""
 
     name = "etcd"
-    ops: tuple[str, ...] = ("SET", "GET")
+    ops: tuple[str, ...] = ALL_OPS
 
     def __init__(self) -> None:
-        self._directory = Path()
+        self._lease = 0
         self._ports: list[int] = []  # for clients
-        self._leader_port = 0
+        self.port = 0  # the leader's
         self._processes = Processes()
 
     def missing_dependency(self) -> str | None:
-        return missing_program("etcd", "h2load")
+        return missing_program("etcd")
 
     def start(self, directory: Path) -> None:
-        self._directory = directory
         directory.mkdir(parents=True)
         ports = find_free_ports(2 * NODES)
         self._ports = ports[:NODES]
@@ -703,8 +690,8 @@ class EtcdCluster:
         for port in self._ports:
             status = self._request(port, "maintenance/status", {})
             if status.get("leader", "0") == status["header"]["member_id"]:
-                self._leader_port = port
-        return self._leader_port != 0
+                self.port = port
+        return self.port != 0
 
     @staticmethod
     def _request(port: int, method: str, body: Mapping[str, object]) -> dict[str, dict[str, str]]:
@@ -720,93 +707,26 @@ class EtcdCluster:
         return answer
 
     def version(self) -> str:
-        return str(self._request(self._leader_port, "maintenance/status", {})["version"])
+        return str(self._request(self.port, "maintenance/status", {})["version"])
 
-    def fill(self, keys: int) -> None:
+    def prepare(self, keys: int) -> None:
         value = base64.b64encode(b"." * VALUE_BYTES).decode()
         for first in range(0, keys, ETCD_FILL_KEYS):
             puts = [
                 {"requestPut": {"key": base64.b64encode(make_key(n)).decode(), "value": value}}
                 for n in range(first, min(first + ETCD_FILL_KEYS, keys))
             ]
-            self._request(self._leader_port, "kv/txn", {"success": puts})
+            self._request(self.port, "kv/txn", {"success": puts})
+        lease = self._request(self.port, "lease/grant", {"TTL": ETCD_LEASE_S})
+        self._lease = int(str(lease["ID"]))
+        EtcdApplication(self._lease).fill(self.port)
 
     def measure(self, workload: Workload, keys: int, seconds: float) -> Sample:
         self._find_leader()
-        chosen = make_key(random.randrange(keys))
-        fields = [chosen]
-        if workload.op == "SET":
-            fields.append(random_value(workload).encode())
-        body = self._directory / "request"
-        body.write_bytes(grpc_message(fields))
-        log = self._directory / "latencies"
-        log.unlink(missing_ok=True)
-        revision_before = self._revision(chosen)
-
-        output = run_tool(
-            [
-                *("h2load", "-t", "1", "-c", str(workload.connections)),
-                *("-m", str(workload.pipeline), "-d", str(body), "--log-file", str(log)),
-                *("-D", f"{seconds * 1000:.0f}ms", "--warm-up-time", H2LOAD_WARM_UP),
-                *("-H", "content-type: application/grpc", "-H", "te: trailers"),
-                f"http://{HOST}:{self._leader_port}/etcdserverpb.KV/"
-                + {"SET": "Put", "GET": "Range"}[workload.op],
-            ]
-        )
-
-        latencies_us = [int(line.split()[2]) for line in log.read_text().splitlines()]
-        if not latencies_us:
-            raise LoadError(f"h2load: {output.strip()[-500:]}")
-        if workload.op == "SET":
-            self._check_written(len(latencies_us), self._revision(chosen) - revision_before)
-        else:
-            self._check_read(workload, len(latencies_us), output)
-        return Sample(
-            rps=len(latencies_us) / seconds,
-            p50_ms=percentile(latencies_us, 0.50) / 1000,
-            p99_ms=percentile(latencies_us, 0.99) / 1000,
-        )
-
-    def _revision(self, chosen: bytes) -> int:
-        """etcd's revision, which counts every write to any key."""
-        body = {"key": base64.b64encode(chosen).decode()}
-        return int(self._request(self._leader_port, "kv/range", body)["header"]["revision"])
-
-    @staticmethod
-    def _check_written(answered: int, written: int) -> None:
-        if written < answered:  # writes of the warm-up come on top
-            raise LoadError(f"etcd wrote {written} of {answered} requests")
-
-    @staticmethod
-    def _check_read(workload: Workload, answered: int, output: str) -> None:
-        """Check for the value in the answer, because gRPC answers errors with status 200 too."""
-        received = next(line for line in output.splitlines() if line.startswith("traffic:"))
-        data_bytes = int(received.split("(")[-1].split(")")[0])
-        if data_bytes < answered * workload.value_bytes:
-            raise LoadError(f"etcd answered without the value: {received}")
+        return EtcdApplication(self._lease).measure(self.port, workload, keys, seconds)
 
     def stop(self) -> None:
         self._processes.stop()
-
-
-def grpc_message(fields: Sequence[bytes]) -> bytes:
-    """An uncompressed gRPC message with the length-delimited fields 1, 2, ...
-
-    PutRequest is (key, value), RangeRequest is (key): etcd's rpc.proto.
-    """
-    body = b"".join(
-        _varint(number << 3 | 2) + _varint(len(field)) + field
-        for number, field in enumerate(fields, start=1)
-    )
-    return struct.pack(">BI", 0, len(body)) + body
-
-
-def _varint(number: int) -> bytes:
-    encoded = b""
-    while number > 0x7F:
-        encoded += bytes([number & 0x7F | 0x80])
-        number >>= 7
-    return encoded + bytes([number])
 
 
 SYSTEMS: tuple[type[System], ...] = (

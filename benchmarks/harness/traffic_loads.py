@@ -7,6 +7,7 @@ redis-benchmark, and the rest by ``exchange_load.py``. Both fail on an error rep
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -15,7 +16,15 @@ from typing import Any, Final, NamedTuple
 
 import redis
 
-from benchmarks.harness.exchange_load import Steps, Subscriber, Worker, connect, run_exchanges
+from benchmarks.harness.everyday_loads import USERS, count_request, random_key, random_text
+from benchmarks.harness.exchange_load import (
+    Requests,
+    Steps,
+    Subscriber,
+    Worker,
+    connect,
+    run_exchanges,
+)
 from benchmarks.harness.systems import HOST, check_by_resp, fill_by_resp, run_redis_benchmark
 from benchmarks.harness.workload import (
     KEY_DIGITS,
@@ -38,6 +47,8 @@ RATE_LIMITER: Final = """\
 local count = redis.call('INCR', KEYS[1])
 if count == 1 then redis.call('PEXPIRE', KEYS[1], ARGV[1]) end
 return count"""
+READER: Final = "return redis.call('GET', KEYS[1])"
+CACHED_BYTES: Final = 100
 
 Send = Callable[[], Sample]
 
@@ -103,6 +114,61 @@ def _set_ex(
     args = ["SET", prefix + RANDOM, value, "EX", "3600"]
     yield partial(run_redis_benchmark, port, args, connections, requests, keys)
     check_by_resp(port, keys, text.encode(), requests, prefix)
+
+
+@contextmanager
+def _read_by_script(port: int, requests: int) -> Iterator[Send]:
+    _fill_cache(port)
+    args = ["EVALSHA", _call(port, "SCRIPT LOAD", READER), "1", "cached" + RANDOM]
+    yield partial(run_redis_benchmark, port, args, 1, requests, USERS)
+
+
+# ---- Keys with a TTL -----------------------------------------------------------------------------
+
+
+def _cache(key: bytes) -> Requests:
+    return [[b"SET", key, random_text(CACHED_BYTES), b"EX", b"3600"]]
+
+
+def _fill_cache(port: int) -> None:
+    """Write the keys that the loads read, unless an earlier run has."""
+    keys = [make_key(number, "cached") for number in range(USERS)]
+    if _call(port, "EXISTS", *keys) < USERS:
+        with redis.Redis(host=HOST, port=port) as client, client.pipeline(False) as pipeline:
+            for key in keys:
+                pipeline.execute_command(*_cache(key)[0])
+            pipeline.execute()
+
+
+# The commands of one request, by the name and the title of its load.
+TTL_REQUESTS: Final[dict[tuple[str, str], Callable[[bytes], Requests]]] = {
+    ("set", "SET EX"): _cache,
+    ("setex", "SETEX"): lambda key: [[b"SETEX", key, b"3600", random_text(CACHED_BYTES)]],
+    ("mix", "nine GETs for each SET EX"): (
+        lambda key: _cache(key) if random.random() < 0.1 else [[b"GET", key]]
+    ),
+    ("multi", "MULTI, INCR, EXPIRE, EXEC"): lambda key: count_request(b"rate:" + key),
+    ("touch", "GET, EXPIRE"): lambda key: [[b"GET", key], [b"EXPIRE", key, b"3600"]],
+}
+
+
+@contextmanager
+def _with_ttl(
+    request: Callable[[bytes], Requests], pipeline: int, port: int, requests: int
+) -> Iterator[Send]:
+    def exchange() -> Steps:
+        replies = yield [each for _ in range(pipeline) for each in request(random_key("cached"))]
+        if not all(replies):
+            raise LoadError("a key is missing")
+
+    def send() -> Sample:
+        sample = run_exchanges(sockets, exchange, math.ceil(requests / pipeline))
+        return sample._replace(rps=sample.rps * pipeline)
+
+    _fill_cache(port)
+    with ExitStack() as stack:
+        sockets = connect(stack, port, 50)
+        yield send
 
 
 # ---- Counters ------------------------------------------------------------------------------------
@@ -209,9 +275,15 @@ def _stream_queue(port: int, requests: int) -> Iterator[Send]:
 LOADS: Final = (
     Load("set", "SET, 16 bytes", _set),
     Load("get", "GET, 16 bytes", partial(_get, [], 50)),
+    *(
+        Load(f"ttl-{name}{suffix}", title + remark, partial(_with_ttl, request, pipeline))
+        for pipeline, suffix, remark in ((1, "", ""), (16, "-p16", ", 16 pipelined"))
+        for (name, title), request in TTL_REQUESTS.items()
+    ),
     Load("ping", "PING", partial(_command, ["PING"])),
     Load("connect", "a new connection for each GET", partial(_get, ["-k", "0"], 10), 10_000),
     Load("script-1c", "rate-limit script, 1 connection", partial(_rate_limit, 1)),
+    Load("script-read-1c", "a script with one GET, 1 connection", _read_by_script),
     Load("script-50c", "rate-limit script", partial(_rate_limit, 50)),
     Load("watch", "WATCH, GET, transaction", _watch),
     Load(

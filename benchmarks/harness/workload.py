@@ -23,7 +23,7 @@ VALUE_BYTES = 16
 class Workload:
     """One row of the table: an operation, and how many requests are in flight."""
 
-    op: str  # "SET", "GET", or that of IN_SESSION
+    op: str  # "SET", "GET", one of EVERYDAY_OPS, or that of IN_SESSION
     connections: int
     pipeline: int = 1  # requests in flight on each connection
     value_bytes: int = VALUE_BYTES
@@ -50,6 +50,15 @@ class Workload:
         return self.connections * self.pipeline
 
 
+# The rows of compare.py.
+EVERYDAY_OPS = ("session", "rate limit", "lock")
+COMPARED_WORKLOADS = (
+    *(Workload(op, connections) for op in EVERYDAY_OPS for connections in (1, 50)),
+    Workload("rate limit", 50, 16),
+    Workload("SET", 50),
+)
+
+# What redis-benchmark sends.
 WORKLOADS = tuple(
     Workload(op, connections, pipeline)
     for op in ("SET", "GET")
@@ -93,10 +102,6 @@ class Cost(NamedTuple):
     primary_us: float  # processor time for each request
     secondary_us: float  # the mean of all secondaries; 0 if there are none
     memory_mib: float  # of the primary, after the run
-
-    @property
-    def sample(self) -> Sample:
-        return Sample(*self[:3])
 
 
 def percentile(values: Sequence[float], share: float) -> float:
