@@ -30,7 +30,7 @@ class FastPathCommands(Sequence[list[bytes]]):
 
     __slots__ = ("_names", "keys")
     name: ClassVar[str]
-    kind: ClassVar[str]  # as returned by ``kvstore.store.commands.dispatch.simple_request_kind``
+    kind: ClassVar[str]  # as returned by ``kvstore.store.commands.dispatch.simple_kind``
 
     def __init__(self, names: list[bytes], keys: list[bytes]) -> None:
         self._names = names

@@ -346,6 +346,16 @@ def encode_short_replies(results: Sequence[tuple[Reply, int]], protocol: int) ->
         elif type(reply) is EncodedReply and len(reply.data) <= left_bytes:
             left_bytes -= len(reply.data)
             parts.append(reply.data)
+        # The few replies in a short array, such as that of EXEC, are encoded like those outside it.
+        elif (
+            type(reply) is list
+            and 0 < len(reply) < BULK_ITEMS_MIN
+            and 0
+            < len(data := encode_short_replies([(each, 0) for each in reply], protocol))
+            <= left_bytes
+        ):
+            left_bytes -= len(data)
+            parts.append(b"*%d\r\n%b" % (len(reply), data))
         elif isinstance(reply, (list, dict)):
             # This function returns b"" if the replies are long in total, and the costly encoding of
             # an array or map would then be wasted. So check the total size before encoding the

@@ -22,7 +22,7 @@ executes (permissions and free memory may have changed), and at EXEC. The except
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from functools import cache, partial, reduce
 from itertools import repeat
 from operator import attrgetter, call
@@ -370,7 +370,7 @@ def has_wrong_arguments(item: ParsedRequest | Argv) -> TypeGuard[Argv]:
 class Shortcut:
     """Says whether common commands may skip checks such as the ACL and the memory limit.
 
-    They may while none of those checks could fail. ``simple_request_kind`` defines the common
+    They may while none of those checks could fail. ``simple_kind`` defines the common
     commands. Only the event loop uses this class.
 
     The two ``is_open_for_*`` functions run for every request. They are attributes rather than
@@ -427,6 +427,35 @@ def is_fully_available(service: Service) -> bool:
     SWAPDB is the exception: it always needs its own check of the disk space.
     """
     return _passes_all(_AVAILABILITY_TESTS, service)
+
+
+def _is_exempt_if_quick_tests_pass(spec: CommandSpec) -> bool:
+    """Whether ``check_request`` has nothing to do for a command once the quick tests have passed."""
+    has_variants = spec.only_reads or spec.node_subcommands or "publishes" in spec.flags
+    return not has_variants and {*_request_checks(spec)} <= {
+        each.check for each in _GENERAL_CONDITIONS
+    }
+
+
+# The conditions of ``check_request`` that apply to every command, such as the ACL.
+_GENERAL_CONDITIONS: Final = [
+    each for each in _REQUEST_CONDITIONS if all(map(each.applies_to, registry.TABLE))
+]
+_EXEMPT_SPECS: Final = frozenset(filter(_is_exempt_if_quick_tests_pass, registry.TABLE))
+
+
+def find_exempt_specs(client: Client) -> Container[CommandSpec]:
+    """Return the specs that ``check_request`` would now return for any valid use of their command.
+
+    A pipeline asks once, and saves the check for most of its commands.
+    """
+    for each in _GENERAL_CONDITIONS:
+        if not (
+            (each.client_passes and each.client_passes(client)) or each.node_passes(client.service)
+        ):
+            return ()
+    # In a batch session, a read's spec depends on the commands that follow it.
+    return _EXEMPT_SPECS if client.session_mode is None else ()
 
 
 # ---- CLIENT PAUSE ----

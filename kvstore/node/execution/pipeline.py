@@ -14,12 +14,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cache
-from itertools import islice
-from typing import Final, NamedTuple, cast
+from itertools import islice, repeat
+from operator import attrgetter
+from typing import Any, Final, NamedTuple, cast
 
-from kvstore.errors import KVError, TooLargeError
+from kvstore.errors import KVError
 from kvstore.node.client_state.client import Client
-from kvstore.node.execution.admission import admit, check_request, is_fully_available
+from kvstore.node.execution.admission import (
+    admit,
+    check_request,
+    find_exempt_specs,
+    is_fully_available,
+)
 from kvstore.node.execution.multi import watch_error
 from kvstore.node.execution.request import (
     MixedPipeline,
@@ -30,14 +36,15 @@ from kvstore.node.execution.request import (
     TransactionPipeline,
     Watch,
 )
-from kvstore.node.execution.request_cost import command_cost_s, request_cost_s
+from kvstore.node.execution.request_cost import ARGUMENT_S, SIMPLE_COMMAND_S, command_cost_s
 from kvstore.node.persistence.rewrites import is_swap
-from kvstore.node.service.proposals import as_logged
+from kvstore.protocol.command import Command
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Argv
 from kvstore.store.commands import registry
-from kvstore.store.state.transactions import CommandQueue
+from kvstore.store.commands.dispatch import simple_kind
+from kvstore.store.state.transactions import COMMANDS_BYTES_MAX, queued_command_size_bound
 
 # A longer pipeline is split into several proposals.
 REQUEST_COMMANDS_MAX: Final = 1024
@@ -80,6 +87,47 @@ def next_request(
     pipeline = _RequestBuilder(client, items[start : start + _ITEMS_MAX], spec)
     request = pipeline.build(is_last=start + _ITEMS_MAX >= len(items))
     return request, start + (len(request.sent_commands()) if request else 1)
+
+
+def next_simple_request(client: Client, items: Sequence[Any]) -> Request | None:
+    """Like ``next_request``, for leading commands that are all simple (``simple_kind``).
+
+    They need no admission of their own, and few of the rules for grouping can apply to them.
+    Returns None if any other command or rule is involved.
+    """
+    service = client.service
+    quantum_s = service.fair_queue.quantum_for(client.flow) if len(items) > 1 else 0.0
+    means_s = service.machine.slow_log.command_times.means_s
+    kinds: list[RequestKind] = []
+    reads_count = 0  # The number of reads since the last write.
+    cost_s = 0.0
+    for item in items:
+        if (kind := simple_kind(item)) is None:
+            return None
+        if kind == "write":
+            if reads_count > READS_BETWEEN_WRITES_MAX:
+                break
+            reads_count, executes_s = 0, means_s.get(item[0], 0.0)
+        elif reads_count == READS_BETWEEN_WRITES_MAX < len(kinds):
+            del kinds[-reads_count:]  # So many reads after a write begin the next request.
+            break
+        else:
+            reads_count, executes_s = reads_count + 1, client.flow.read_s
+        kinds.append(kind)
+        cost_s += SIMPLE_COMMAND_S + ARGUMENT_S * len(item) + executes_s
+        if cost_s >= quantum_s:
+            break
+    commands = items[: len(kinds)]
+    if kinds.count(kinds[0]) == len(kinds):
+        request = Request(client, commands, kinds[0])
+    elif _may_mix_kinds(client, is_available=True) and _LONG_READS.isdisjoint(
+        map(_spec_of, commands)
+    ):
+        request = MixedPipeline(client, commands, kinds)
+    else:
+        return None
+    request.cost_s = cost_s
+    return request
 
 
 def may_block(spec: CommandSpec, argv: Argv) -> bool:
@@ -130,6 +178,10 @@ def _grouping_traits_of(spec: CommandSpec) -> _GroupingTraits:
     return _GroupingTraits(request_kind, is_slow and request_kind == "read", excludes_scripts)
 
 
+_LONG_READS: Final = frozenset(spec for spec in registry.TABLE if _grouping_traits_of(spec).is_long)
+_spec_of: Final = attrgetter("spec")
+
+
 class _RequestBuilder:
     """Builds a ``Request`` from as many of a pipeline's first commands as can run together."""
 
@@ -140,9 +192,10 @@ class _RequestBuilder:
         is_available = is_fully_available(client.service)
         self._may_mix_kinds = _may_mix_kinds(client, is_available=is_available)
         self._check = check_request if is_available else admit
+        self._exempt = find_exempt_specs(client) if is_available else ()
         self._may_inline_transactions = _may_inline_transactions(client)
         self._split_points = client.service.blocked_clients.pipeline_splitter(client.database)
-        self._next_spec: CommandSpec | KVError = first
+        self._first_spec = first
         self._count = 0  # The number of items consumed so far.
         # A node that is out of memory or disk space still allows a few writes from a client that
         # has popped a job, so that the client can finish the job. Each write must be counted
@@ -179,9 +232,9 @@ class _RequestBuilder:
         Returns None if they begin with a transaction that must be queued command by command.
         ``is_last`` means that the pipeline ends with these commands, as far as we know.
         """
-        while self._consume_next():
-            if self._count < len(self._items):
-                self._next_spec = self._check(self._client, self._items[self._count])
+        spec: CommandSpec | None = self._first_spec
+        while spec and self._consume(spec) and self._has_room():
+            spec = self._admit(self._items[self._count])
         is_end = is_last and self._count == len(self._items)
         if not (self._segments or self._included_count):
             # There is no write or script, so the request consists of the leading reads. It ends
@@ -191,6 +244,7 @@ class _RequestBuilder:
             # The pipeline ends with reads. Run them together with the writes, which saves a
             # separate read barrier.
             self._included_count = len(self._commands)
+        left_count = len(self._commands) - self._included_count
         self._close_segment()
         members = [
             each if isinstance(each, Request) else self._build_non_multi_request(*each)
@@ -198,8 +252,11 @@ class _RequestBuilder:
         ]
         if not members:
             return None
-        request = TransactionPipeline(self._client, members) if len(members) > 1 else members[0]
-        request.cost_s = self._cost_s
+        request = members[0]
+        if len(members) > 1:
+            sent = cast("Sequence[Argv]", self._items[: self._count - left_count])
+            request = TransactionPipeline(self._client, members, sent)
+        request.cost_s, request.size_bytes = self._cost_s, self._size_bytes
         return request
 
     def _build_non_multi_request(
@@ -222,20 +279,32 @@ class _RequestBuilder:
             )
         self._commands, self._kinds, self._included_count = [], [], 0
 
-    def _consume_next(self) -> bool:
+    def _has_room(self) -> bool:
+        """Whether the pipeline has another command, and the request is not full yet."""
+        return (
+            self._count < len(self._items)
+            and self._commands_left > 0
+            and self._size_bytes < PIPELINE_REQUEST_BYTES_MAX
+            and self._cost_s < self._quantum_s
+        )
+
+    def _admit(self, item: ParsedRequest) -> CommandSpec | None:
+        """Return the command's spec, or None if the command is to be rejected."""
+        if type(item) is Command and item.spec in self._exempt:
+            return item.spec
+        spec = self._check(self._client, item)
+        return None if isinstance(spec, KVError) else spec
+
+    def _consume(self, spec: CommandSpec) -> bool:
         """Add the pipeline's next command or transaction to the group that executes together.
 
         Return False if it can't be added. For example, LLEN can't join an LPUSH while another
         client is blocked on that list. The blocked client must get the element before LLEN runs.
         """
-        is_full = self._commands_left <= 0 or self._size_bytes >= PIPELINE_REQUEST_BYTES_MAX
-        if is_full or self._cost_s >= self._quantum_s or self._count == len(self._items):
-            return False
-        item, spec = self._items[self._count], self._next_spec
-        if isinstance(item, KVError) or isinstance(spec, KVError):
-            return False
         if spec.name == "MULTI":
             return self._consume_transaction()
+        item = self._items[self._count]
+        assert not isinstance(item, KVError)
         if self._count and is_swap(spec, item):
             # SWAPDB needs its own check for disk space, which is part of ``admit``. But ``_check``
             # may skip that part, so only the first command is certain to have passed it. End the
@@ -253,7 +322,7 @@ class _RequestBuilder:
             return False
         self._commands.append(item)
         self._kinds.append(traits.kind)
-        size_bytes = sum(map(len, item))
+        size_bytes = queued_command_size_bound(item)
         self._cost_s += command_cost_s(self._client, spec, item, size_bytes)
         self._record_consumed(traits, 1, size_bytes)
         self._count += 1
@@ -269,23 +338,20 @@ class _RequestBuilder:
         if not (self._may_inline_transactions and self._may_mix_kinds):
             return False
         client = self._client
-        queue = CommandQueue(client.database, client.service.store.databases.check)
-        argvs: list[Argv] = []
+        items: Sequence[Any] = self._items  # ``Any``, because ``_admit`` lets no error pass.
+        specs: list[CommandSpec] = []
         is_long = excludes_scripts = is_cut = False
-        for at in range(self._count + 1, len(self._items)):
-            item = self._items[at]
-            spec = self._check(client, item)
-            if isinstance(item, KVError) or isinstance(spec, KVError):
+        cost_s, size_bytes = 0.0, 0
+        for at in range(self._count + 1, len(items)):
+            if (spec := self._admit(item := items[at])) is None:
                 return False
             if spec.name == "EXEC":
                 break
             if not spec.is_for_store or "immediate" in spec.flags:
                 return False
-            try:
-                queue.add(spec, as_logged(item))
-            except TooLargeError:
-                return False
-            argvs.append(item)
+            specs.append(spec)
+            size_bytes += (item_bytes := queued_command_size_bound(item))
+            cost_s += command_cost_s(client, spec, item, item_bytes)
             traits = _grouping_traits_of(spec)
             is_long |= traits.is_long
             excludes_scripts |= traits.excludes_scripts
@@ -294,22 +360,22 @@ class _RequestBuilder:
             is_cut |= self._split_points.must_split_before(item)
         else:
             return False
-        if not argvs:
+        if not specs or size_bytes > COMMANDS_BYTES_MAX:
             return False
-        sent = cast("Sequence[Argv]", self._items[self._count : at + 1])
-        transaction = PipelinedTransaction(client, queue.store_commands(), sent)
-        if client.service.rewrite_error(transaction.commands_with_databases()):
+        transaction = PipelinedTransaction(client, specs, items[self._count : at + 1])
+        if client.service.rewrite_error(zip(repeat(client.database), transaction.argvs)):
             return False
         traits = _GroupingTraits(
             transaction.kind, is_long and transaction.kind == "read", excludes_scripts
         )
-        if self._count and (is_cut or not self._fits(traits, len(argvs))):
+        if self._count and (is_cut or not self._fits(traits, len(specs))):
             return False
-        self._included_count = len(self._commands)
-        self._close_segment()
+        if self._commands:
+            self._included_count = len(self._commands)
+            self._close_segment()
         self._segments.append(transaction)
-        self._cost_s += request_cost_s(transaction)
-        self._record_consumed(traits, len(argvs), queue.size_bytes)
+        self._cost_s += cost_s
+        self._record_consumed(traits, len(specs), size_bytes)
         self._count = at + 1
         return True
 

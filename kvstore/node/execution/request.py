@@ -7,10 +7,20 @@ sends the replies.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain, compress, groupby, islice, repeat
+from itertools import chain, compress, islice, repeat
 from typing import Final, Literal, Protocol
 
-from kvstore.errors import KVError, MovedAwayError, OutOfMemoryError, StaleAdmissionError
+from kvstore.errors import (
+    BusyError,
+    KVError,
+    MovedAwayError,
+    NoPrimaryError,
+    NoSpaceError,
+    NotPrimaryError,
+    OutOfMemoryError,
+    StaleAdmissionError,
+    TooLargeError,
+)
 from kvstore.node.client_state.batch_session import precedes_write, tags_of
 from kvstore.node.client_state.client import Client
 from kvstore.protocol.batch_tag import PRECEDES_WRITE, BatchTag
@@ -22,6 +32,7 @@ from kvstore.store.state.batch_sessions import ResumeError
 from kvstore.store.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write, with_batch_tag
 from kvstore.store.state.store import Result
 from kvstore.store.state.transactions import ExecAbortError, QueuedCommand, Watched, encode_exec
+from kvstore.version import BARE_READS_LEVEL
 from raft.core.errors import RaftError
 
 # The kind says where a request goes: "write" to the log, "read" to the store, "script" to the
@@ -32,6 +43,8 @@ RequestKind = Literal["write", "read", "script", "wait", "call"]
 _WRITING_KINDS: Final = ("write", "script")
 # The store can refuse any write with these errors, whatever the command is.
 _REFUSALS: Final = (MovedAwayError, StaleAdmissionError)
+# With these errors, Raft or the store refuses a whole log entry. They are never a read's own reply.
+_ENTRY_REFUSALS: Final = (NoPrimaryError, NotPrimaryError, BusyError, NoSpaceError, TooLargeError)
 _MULTI: Final = [b"MULTI"]
 _EXEC: Final = [b"EXEC"]
 _QUEUED: Final = SimpleString("QUEUED")
@@ -163,7 +176,7 @@ class Request:
 
     def log_commands(self) -> list[Write]:
         """Return the commands to propose. A transaction becomes a single command."""
-        assert self.kind != "read", "a bare read in the log would crash all nodes"
+        assert self.kind != "read", "a read-only request bypasses the log"
         return self.enveloped_commands()
 
     def read_commands(self) -> Sequence[Argv]:
@@ -231,7 +244,9 @@ class Request:
             return ()
         # Slice only if necessary. ``argvs`` may be a compact ``FastPathCommands``, and slicing
         # turns that into a list, which is slower to process.
-        done = self.argvs if len(self.results) == self.size else self.argvs[: len(self.results)]
+        done = (
+            self.argvs if len(self.results) == len(self.argvs) else self.argvs[: len(self.results)]
+        )
         if not self.client.touches_keys:
             done = _commands_exempt_from_no_touch(done)
         return ((self.database, done),)
@@ -250,51 +265,47 @@ class MixedPipeline(Request):
     retried. In ``GET k; SET k v``, a retried GET could see the SET that was meant to follow it.
     """
 
-    __slots__ = ("_groups", "_kinds", "calls_count", "reads_count")
+    __slots__ = ("_kinds", "_wraps_reads", "calls_count", "reads_count")
 
     def __init__(self, client: Client, argvs: Sequence[Argv], kinds: Sequence[RequestKind]) -> None:
         super().__init__(client, argvs, "script" if "script" in kinds else "write")
         self._kinds = kinds
         self.reads_count, self.calls_count = kinds.count("read"), kinds.count("call")
-        rest = iter(argvs)
-        self._groups = [(kind, [next(rest) for _ in group]) for kind, group in groupby(kinds)]
-        self.size = sum(
-            {"read": 1, "call": 0}.get(kind, len(group)) for kind, group in self._groups
-        )
+        self.size -= self.calls_count
+        # A node of level 11 accepts a read in the log only inside an EXEC.
+        self._wraps_reads = client.service.machine.store.cluster_level.level < BARE_READS_LEVEL
+
+    def enveloped_commands(self) -> list[Write]:
+        writes = super().enveloped_commands()
+        if not self.calls_count:
+            return writes
+        return [*compress(writes, (kind != "call" for kind in self._kinds))]
 
     def log_commands(self) -> list[Write]:
-        writes: list[Write] = []
-        rest = iter(super().enveloped_commands())
-        for kind, group in self._groups:
-            parts = [*islice(rest, len(group))]
-            if kind == "read" and self.client.wire_protocol == "lines":
-                parts = [(envelope, _rewrite_get_as_gets(argv)) for envelope, argv in parts]
-            if kind == "write":
-                writes += parts
-            elif kind == "read":
-                writes.append((NO_ENVELOPE, encode_exec(parts)))
+        writes = self.enveloped_commands()
+        if self.client.wire_protocol == "lines":
+            writes = [(envelope, _rewrite_get_as_gets(argv)) for envelope, argv in writes]
+        if self._wraps_reads:
+            kinds = (kind for kind in self._kinds if kind != "call")
+            return [
+                (NO_ENVELOPE, encode_exec([write])) if kind == "read" else write
+                for kind, write in zip(kinds, writes, strict=True)
+            ]
         return writes
 
     def set_results(self, results: Sequence[Result]) -> None:
-        self.results = [*chain.from_iterable(self._results_by_group(iter(results)))]
-
-    def _results_by_group(self, results: Iterator[Result]) -> Iterator[Sequence[Result]]:
-        for kind, group in self._groups:
-            if kind == "write":
-                yield [*islice(results, len(group))]
-                continue
-            found = next(results)[0] if kind == "read" else None
-            if isinstance(found, list):
-                yield [(reply, 0) for reply in found]
-            elif isinstance(found, KVError) and not found.definite:
-                yield [(found, 0)] * len(group)
-            # The other groups get no result here, and are left for the client's thread to run. Such
-            # a group has reads that failed, or commands that don't touch the store, such as PING.
-            else:
-                yield [NOT_DONE] * len(group)
-
-    def enveloped_commands(self) -> list[Write]:
-        return [*compress(super().enveloped_commands(), (kind != "call" for kind in self._kinds))]
+        """Record the results. Refused reads, and commands such as PING, remain to be executed."""
+        self.results = found = [*results]
+        for at, kind in enumerate(self._kinds):
+            if kind == "call":
+                found.insert(at, NOT_DONE)
+            elif kind == "read":
+                reply = found[at][0]
+                if isinstance(reply, KVError):
+                    found[at] = NOT_DONE if isinstance(reply, _ENTRY_REFUSALS) else found[at]
+                elif self._wraps_reads:
+                    assert isinstance(reply, list)
+                    found[at] = reply[0], 0
 
     @property
     def steps(self) -> Sequence[int]:
@@ -331,12 +342,11 @@ class MixedPipeline(Request):
         return (kind in _WRITING_KINDS or (is_unknown and kind == "read") for kind in self._kinds)
 
     def key_accesses(self) -> Iterable[tuple[int, Sequence[Argv]]]:
-        done = zip(self.argvs, self._kinds, self.results, strict=False)
+        done = zip(self.argvs, self._kinds, self.results)  # noqa: B905  # ``strict`` is slow
         own = [argv for argv, kind, each in done if kind != "script" and each is not NOT_DONE]
-        yield (
-            self.database,
-            own if self.client.touches_keys else _commands_exempt_from_no_touch(own),
-        )
+        if not self.client.touches_keys:
+            return ((self.database, _commands_exempt_from_no_touch(own)),)
+        return ((self.database, own),)
 
 
 class TransactionPipeline(Request):
@@ -346,17 +356,20 @@ class TransactionPipeline(Request):
     script worker together instead.
     """
 
-    __slots__ = ("members",)
+    __slots__ = ("_sent_argvs", "members")
 
-    def __init__(self, client: Client, members: Sequence[Request]) -> None:
+    def __init__(
+        self, client: Client, members: Sequence[Request], sent_argvs: Sequence[Argv]
+    ) -> None:
+        """``sent_argvs`` are the commands of all ``members``, as the client sent them."""
         kinds = {member.kind for member in members}
         argvs = [argv for member in members for argv in member.argvs]
         kind: RequestKind = (
             "script" if "script" in kinds else "read" if kinds == {"read"} else "write"
         )
         super().__init__(client, argvs, kind)
-        self.members = members
-        self.size = sum(member.size for member in members)
+        self.members, self._sent_argvs = members, sent_argvs
+        self.size = sum([member.size for member in members])
 
     def _find_tags(self) -> Sequence[BatchTag | None]:
         return ()  # Each request in ``self.members`` has its own tags.
@@ -375,9 +388,10 @@ class TransactionPipeline(Request):
         return [argv for member in self.members for argv in member.read_commands()]
 
     def set_results(self, results: Sequence[Result]) -> None:
-        rest = iter(results)
+        end = 0
         for member in self.members:
-            if found := [*islice(rest, member.size)]:
+            begin, end = end, end + member.size
+            if found := results[begin:end]:
                 member.set_results(found)
 
     def set_script_replies(self, replies: Sequence[Reply] | None) -> None:
@@ -408,7 +422,7 @@ class TransactionPipeline(Request):
         return chain.from_iterable(member.commands_with_databases() for member in self.members)
 
     def sent_commands(self) -> Sequence[Argv]:
-        return [argv for member in self.members for argv in member.sent_commands()]
+        return self._sent_argvs
 
     def failed_commands(self) -> Sequence[Argv]:
         return [argv for member in self.members for argv in member.failed_commands()]
@@ -418,7 +432,9 @@ class TransactionPipeline(Request):
         for member in self.members:
             member.error = self.error or member.error
             replies = member.replies()
-            found += (*replies, *repeat(NOT_DONE, len(member.sent_commands()) - len(replies)))
+            found += replies
+            if missing_count := len(member.sent_commands()) - len(replies):
+                found += repeat(NOT_DONE, missing_count)
         return found
 
 
@@ -428,16 +444,17 @@ class Transaction(Request):
     A single write is already atomic, so it needs no EXEC wrapper in the log.
     """
 
-    __slots__ = ("_exec_argv", "_is_single", "queued", "watch_failed", "watched")
+    __slots__ = ("_exec_argv", "_is_single", "_specs", "_writes", "watch_failed", "watched")
 
     def __init__(
         self,
         client: Client,
-        queued: Sequence[QueuedCommand],
+        specs: Sequence[CommandSpec],
+        writes: list[Write],
         watched: Watched | None,
         exec_argv: Argv,
     ) -> None:
-        """Build the request from the queued commands.
+        """Build the request from the queued commands, ``writes``, and their ``specs``.
 
         ``exec_argv`` is the EXEC command itself. For a failover client, it carries the id that
         identifies a retry of this transaction.
@@ -445,16 +462,16 @@ class Transaction(Request):
         self._exec_argv = exec_argv
         is_kept = client.session_mode is not None and precedes_write(exec_argv)
         kind: RequestKind = "write" if is_kept else "read"
-        for each in queued:
-            if "script" in each.command.flags:
+        for spec in specs:
+            if "script" in spec.flags:
                 kind = "script"
                 break
-            if "read" not in each.command.flags:
+            if "read" not in spec.flags:
                 kind = "write"
-        super().__init__(client, [each.argv for each in queued], kind)
-        self.queued = queued
+        super().__init__(client, [argv for _, argv in writes], kind)
+        self._specs, self._writes = specs, writes
         self.watched = watched
-        self._is_single = kind == "write" and len(queued) == 1 and not (watched or self.tags)
+        self._is_single = kind == "write" and len(writes) == 1 and not (watched or self.tags)
         self.size = 1
         self.watch_failed = False  # A watched key may have changed, so nothing ran.
 
@@ -462,17 +479,16 @@ class Transaction(Request):
         return tags_of([self._exec_argv], self.client.protocol)
 
     def enveloped_commands(self) -> list[Write]:
-        writes = [each.write for each in self.queued]
+        writes = [*self._writes]
         # The script worker expects a transaction's retry id (its tag) on the first command.
         if self.tags and writes:
             writes[0] = with_batch_tag(writes[0], self.tags[0])
         return writes
 
     def log_commands(self) -> list[Write]:
-        writes = [each.write for each in self.queued]
         if self._is_single:
-            return writes
-        write = NO_ENVELOPE, encode_exec(writes, self.watched)
+            return self._writes
+        write = NO_ENVELOPE, encode_exec(self._writes, self.watched)
         return [with_batch_tag(write, self.tags[0]) if self.tags else write]
 
     def read_commands(self) -> Sequence[Argv]:
@@ -508,18 +524,17 @@ class Transaction(Request):
         self.error = ExecAbortError.because_of(error) if is_oom else error
 
     def commands_with_specs(self) -> Iterable[tuple[CommandSpec, Argv]]:
-        return ((each.command, each.argv) for each in self.queued)
+        return zip(self._specs, self.argvs, strict=True)
 
     def commands_with_databases(self) -> Iterable[tuple[int, Argv]]:
-        return ((each.envelope.database, each.argv) for each in self.queued)
+        return ((envelope.database, argv) for envelope, argv in self._writes)
 
     def key_accesses(self) -> Iterable[tuple[int, Sequence[Argv]]]:
-        for each in self.queued[: len(self.results)]:
-            if "script" not in each.command.flags:
-                argvs = [each.argv]
+        for spec, (envelope, argv), _ in zip(self._specs, self._writes, self.results, strict=False):
+            if "script" not in spec.flags:
                 yield (
-                    each.envelope.database,
-                    argvs if self.client.touches_keys else _commands_exempt_from_no_touch(argvs),
+                    envelope.database,
+                    [argv] if self.client.touches_keys else _commands_exempt_from_no_touch([argv]),
                 )
 
 
@@ -530,10 +545,11 @@ class PipelinedTransaction(Transaction):
     frame: Sequence[Argv] = (_MULTI, _EXEC)
 
     def __init__(
-        self, client: Client, queued: Sequence[QueuedCommand], sent_argvs: Sequence[Argv]
+        self, client: Client, specs: Sequence[CommandSpec], sent_argvs: Sequence[Argv]
     ) -> None:
-        """``sent_argvs`` are the commands from MULTI to EXEC, as the client sent them."""
-        super().__init__(client, queued, None, sent_argvs[-1])
+        """``sent_argvs`` are the commands from MULTI to EXEC, and ``specs`` describe those between."""
+        writes = client.service.proposer.with_envelopes(sent_argvs[1:-1], client.database)
+        super().__init__(client, specs, writes, None, sent_argvs[-1])
         self._sent_argvs = sent_argvs
 
     def sent_commands(self) -> Sequence[Argv]:
@@ -549,6 +565,10 @@ class PipelinedTransaction(Transaction):
             return ()  # There are no replies yet, because the transaction has not run.
         reply = self.error or [each for each, _ in self.results]
         return [(OK, 0), *[(_QUEUED, 0)] * len(self.argvs), (reply, 0)]
+
+    def key_accesses(self) -> Iterable[tuple[int, Sequence[Argv]]]:
+        # Without a script, the commands need not be taken one by one, because none is a SELECT.
+        return super().key_accesses() if self.kind == "script" else Request.key_accesses(self)
 
 
 class QueuedTransaction(Transaction):
@@ -569,7 +589,8 @@ class QueuedTransaction(Transaction):
         exec_argv: Argv,
         finish: Callable[[QueuedTransaction], Reply],
     ) -> None:
-        super().__init__(client, queued, watched, exec_argv)
+        specs, writes = [each.command for each in queued], [each.write for each in queued]
+        super().__init__(client, specs, writes, watched, exec_argv)
         self._finish = finish
         # Skip the usual report to MONITOR, because ``finish`` reports the commands itself, in
         # order.

@@ -10,15 +10,12 @@ The constants fit a slow core. Only their order of magnitude matters.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Final
 
 from kvstore.node.client_state.client import Client
 from kvstore.node.execution.request import Request
-from kvstore.protocol.command import Command
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.fast_path import FAST_PATH_TYPES
-from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Argv
 
 # The fixed processor time of an ordinary command, in seconds: to parse, check, log, count and
@@ -66,28 +63,6 @@ def command_cost_s(client: Client, spec: CommandSpec, argv: Argv, size_bytes: in
     else:
         executes_s = means_s.get(argv[0], 0.0)
     return COMMAND_S + ARGUMENT_S * len(argv) + BYTE_S * size_bytes + executes_s
-
-
-def first_quantum(
-    client: Client, commands: Sequence[ParsedRequest], kind: str
-) -> tuple[int, float]:
-    """Return how many leading commands of a pipeline to execute now, and their estimated time.
-
-    The commands are limited to a few milliseconds of work (a *quantum*), so that a long pipeline
-    can't hold up other clients. Counting also stops before an invalid command.
-    """
-    quantum_s = client.service.fair_queue.quantum_for(client.flow) if len(commands) > 1 else 0.0
-    mean_s = client.service.machine.slow_log.command_times.means_s.get
-    fixed_s = SIMPLE_COMMAND_S + (client.flow.read_s if kind == "read" else 0.0)
-    count, cost_s = 0, 0.0
-    for argv in commands:
-        if type(argv) is not Command:
-            break
-        cost_s += fixed_s + ARGUMENT_S * len(argv) + mean_s(argv[0], 0.0)
-        count += 1
-        if cost_s >= quantum_s:
-            break
-    return count, cost_s
 
 
 def request_cost_s(request: Request) -> float:

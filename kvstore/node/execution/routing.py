@@ -20,14 +20,14 @@ from kvstore.node.client_state.client_states import OPEN
 from kvstore.node.execution.admission import Shortcut, admit, is_paused
 from kvstore.node.execution.engine import clock_entry_for
 from kvstore.node.execution.executor import Executor
-from kvstore.node.execution.pipeline import REQUEST_COMMANDS_MAX, next_request
+from kvstore.node.execution.pipeline import REQUEST_COMMANDS_MAX, next_request, next_simple_request
 from kvstore.node.execution.request import ReplyTarget, Request
-from kvstore.node.execution.request_cost import BYTE_S, first_quantum
+from kvstore.node.execution.request_cost import BYTE_S
 from kvstore.node.execution.retrying_runner import BLOCKING_ARGS_MAX
 from kvstore.protocol.command import Command
 from kvstore.protocol.fast_path import FAST_PATH_TYPES
 from kvstore.protocol.parser import ParsedRequest
-from kvstore.store.commands.dispatch import parse_commands, simple_request_kind
+from kvstore.store.commands.dispatch import parse_commands
 from kvstore.store.state.transactions import queued_commands_size_bound
 from raft.core.limits import STEP_ITEM_BYTES_MAX
 
@@ -42,7 +42,7 @@ class Route(Enum):
     # All commands are ``SET key value``, or all are ``GET key``. They are executed in bulk, without
     # the checks of ``admit`` (permissions, free memory and so on).
     FAST_PATH = auto()
-    # Any writes, or any quick reads, at a time when none of the checks of ``admit`` could fail.
+    # Any writes and quick reads, at a time when none of the checks of ``admit`` could fail.
     # Those checks are skipped.
     SIMPLE = auto()
     # Any other request for the store that is quick enough for the event loop. Each of its commands
@@ -155,37 +155,37 @@ def _take_simple(
     have just arrived (``received``) are known to be small enough, because they came from one
     ``recv`` call.
     """
-    items: list[Any] = connection.items  # ``Any``, because an item may also be an error.
-    kind: Any = simple_request_kind(items[:1])
-    if not (kind and shortcut.is_open_for_kind(kind)):
-        return None
-    client = connection.client
-    if _is_stale_read(client, kind):
-        return None
+    client, items = connection.client, connection.items
     if client.wire_protocol == "lines" and not client.service.node.is_leader:
         return None  # A plain-text client must be redirected to the primary.
     if not received and connection.has_partial_request:
         return None
-    count, cost_s = first_quantum(client, items, kind)
-    commands = items[:count]
-    size_bytes = 0 if received else queued_commands_size_bound(commands)
-    if size_bytes > STEP_ITEM_BYTES_MAX:
+    if (request := next_simple_request(client, items)) is None:
         return None
-    # If this read were simply repeated after a failover, it could see a write that follows it in
-    # the pipeline. So its reply must be saved through the log, which this route can't do.
-    if client.session_mode and kind == "read" and any(map(precedes_write, commands)):
+    commands, kind = request.argvs, request.kind
+    if not shortcut.is_open_for_kind(kind) or _is_stale_read(client, kind):
         return None
-    if count > 1 and not simple_request_kind(commands):
+    if request.reads_count and not shortcut.is_open_for_kind("read"):
         return None
-    if count > 1 and kind == "write" and client.service.blocked_clients.count:
+    # If a read were simply repeated after a failover, it could see a write that follows it in the
+    # pipeline. So its reply must be saved through the log, which this route can't do.
+    if client.session_mode and (
+        request.reads_count or (kind == "read" and any(map(precedes_write, commands)))
+    ):
+        return None
+    if len(commands) > 1 and kind == "write" and client.service.blocked_clients.count:
         pipeline = client.service.blocked_clients.pipeline_splitter(client.database)
         if any(map(pipeline.must_split_before, commands)):
             # One command pushes an element for a blocked client, which must get the element before
             # the next command runs. So these commands can't run as one request.
             return None
-    request = Request(client, commands, kind, connection)
-    request.cost_s, request.size_bytes = cost_s + BYTE_S * size_bytes, size_bytes
-    connection.items = items[count:]
+    if not received:
+        request.size_bytes = queued_commands_size_bound(commands)
+        request.cost_s += BYTE_S * request.size_bytes
+        if request.size_bytes > STEP_ITEM_BYTES_MAX:
+            return None
+    request.reply_target = connection
+    connection.items = items[len(commands) :]
     return request
 
 
@@ -249,7 +249,7 @@ def _fits_in_batch(request: Request) -> bool:
     if request.calls_count:
         return False
     if request.kind in ("write", "script"):
-        request.size_bytes = queued_commands_size_bound(request.argvs)
+        request.size_bytes = request.size_bytes or queued_commands_size_bound(request.argvs)
         if request.watched:
             request.size_bytes += client.watched.size_bytes
         if request.size_bytes > STEP_ITEM_BYTES_MAX:

@@ -7,8 +7,8 @@ connection, the server or the cluster: ``kvstore/node/server_commands/`` has the
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Final
+from collections.abc import Mapping
+from typing import Final, Literal
 
 from kvstore.errors import BadRequestError, KVError, TooLargeError
 from kvstore.protocol.arguments import printable, wrong_arity
@@ -52,7 +52,8 @@ def _handler_table(*flags: str) -> dict[bytes, tuple[int, CommandFunction | None
     }
 
 
-ENTRY_HANDLERS: Final = _handler_table("write")  # the commands that a log entry may hold
+# The commands that a log entry of any level may hold. From BARE_READS_LEVEL on, it may hold reads too.
+ENTRY_HANDLERS: Final = _handler_table("write")
 # The commands that may be nested in another one, such as a transaction.
 NESTED_HANDLERS: Final = _handler_table("read", "write")
 
@@ -156,44 +157,39 @@ def can_ack_before_apply(argv: Argv) -> bool:
 # ---- Simple commands, whose admission does not depend on their arguments -----------------------
 
 COMMANDS_WITH_DATABASE_ARG: Final = frozenset({"COPY", "MOVE", "SWAPDB", "SESSION"})
+SimpleKind = Literal["read", "write"]
 
 
-def _simple_kind_of(spec: CommandSpec) -> str:
+def _simple_kind_of(spec: CommandSpec) -> SimpleKind | None:
     if spec.only_reads or spec.node_subcommands or spec.name in COMMANDS_WITH_DATABASE_ARG:
-        return ""
+        return None
     if "write" in spec.flags:
         return "write"
     # A command that names a level is allowed only once all members support it. The fast path checks
     # that only for writes, so such reads must take the normal path.
-    return "read" if spec.is_brief_read and spec.level == 1 else ""
+    return "read" if spec.is_brief_read and spec.level == 1 else None
 
 
 SIMPLE_KINDS: Final = {spec: _simple_kind_of(spec) for spec in TABLE}
 _SESSION: Final = COMMANDS["SESSION"]
 
 
-def simple_request_kind(items: Sequence[ParsedRequest]) -> str:
-    """Return "read" or "write" if all requests are of that kind and may take the fast path.
+def simple_kind(item: ParsedRequest) -> SimpleKind | None:
+    """Return "read" or "write" for a simple command, and None for any other.
 
-    Otherwise return "". The fast path makes one admission check for the whole pipeline. So it can't
-    handle commands that need a check of their own, such as these:
+    Simple commands share one admission check. So no command is simple that needs a check of its
+    own, such as these:
 
     - A command that may block.
     - A command with an absolute expiry, such as EXPIREAT. The node may first have to write a log
       entry that relates Unix time to the cluster's internal clock.
     """
-    kind = ""
-    for item in items:
-        if type(item) is not Command:
-            return ""
-        command = item.options if item.spec is _SESSION and item.options else item
-        spec = command.spec
-        found = SIMPLE_KINDS[spec]
-        if not found or found != (kind or found):
-            return ""
-        if spec.wait_ms and spec.wait_ms(command) is not None:
-            return ""
-        if spec.has_absolute_expiry and spec.has_absolute_expiry(command):
-            return ""
-        kind = found
-    return kind
+    if type(item) is not Command:
+        return None
+    command = item.options if item.spec is _SESSION and item.options else item
+    spec = command.spec
+    if spec.wait_ms and spec.wait_ms(command) is not None:
+        return None
+    if spec.has_absolute_expiry and spec.has_absolute_expiry(command):
+        return None
+    return SIMPLE_KINDS[spec]

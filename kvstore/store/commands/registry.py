@@ -78,7 +78,8 @@ def lookup(argv: Argv) -> CommandSpec:
     spec = SPECS_BY_NAME.get(argv[0]) or SPECS_BY_NAME.get(argv[0].upper())
     if spec is None:
         raise BadRequestError(_unknown_command_text(argv))
-    if not matches_arity(spec.arity, argv):
+    # The first test is the common case, and saves a call.
+    if len(argv) != spec.arity and not matches_arity(spec.arity, argv):
         raise wrong_arity(spec.name)
     return spec
 

@@ -134,6 +134,7 @@ from kvstore.store.state.unacked_pops import UnackedPopTable
 from kvstore.version import (
     ACL_REVISION_LEVEL,
     ATOMIC_REFUSALS_LEVEL,
+    BARE_READS_LEVEL,
     BLOCKS_LEVEL,
     COMMAND_REVISIONS_LEVEL,
     COMPACT_KEYS_LEVEL,
@@ -463,10 +464,11 @@ class KeyValueStore:
         read from the store.
         """
         assert index == self.applied_index + 1, (index, self.applied_index)
+        handlers = NESTED_HANDLERS if self.context.level >= BARE_READS_LEVEL else ENTRY_HANDLERS
         try:
             now_ms, writes = self._decode(data)
             functions = [
-                find_handler(argv, NESTED_HANDLERS if envelope.batch_tag else ENTRY_HANDLERS)
+                find_handler(argv, NESTED_HANDLERS if envelope.batch_tag else handlers)
                 for envelope, argv in writes
             ]
         except (ValueError, BadRequestError) as error:

@@ -232,12 +232,13 @@ def encode_exec(
     read_version: ReadVersion | None = None,
 ) -> list[bytes]:
     """Encode an EXEC that runs ``commands`` atomically unless a watched key has changed."""
-    argv = _EncodedExec([b"EXEC"])
-    argv.commands = [*commands]
-    argv += (b"%d %d" % read_version if read_version else b"",)
+    argv = _EncodedExec((b"EXEC", b"%d %d" % read_version if read_version else b""))
     argv += _encode_watched(watched) if watched else (b"0",)
-    for command in map(inline_envelope, argv.commands):
-        argv += (b"%d" % len(command), *command)
+    argv.commands = [*commands]
+    for write in argv.commands:
+        command = write[1] if write[0] is NO_ENVELOPE else inline_envelope(write)
+        argv.append(b"%d" % len(command))
+        argv += command
     return argv
 
 

@@ -10,7 +10,7 @@ import itertools
 import math
 import socket
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock
@@ -37,8 +37,8 @@ from kvstore.protocol.subscription_kind import SubscriptionKind
 from kvstore.store.commands import dispatch, registry
 from kvstore.store.data.engine.value_types import Value
 from kvstore.store.state.entry_payload import decode_payload
-from kvstore.version import PROGRAM
-from raft.core.errors import NoLeaderError, OutcomeUnknownError, RaftError
+from kvstore.version import BARE_READS_LEVEL, PROGRAM
+from raft.core.errors import NoLeaderError, NoSpaceError, OutcomeUnknownError, RaftError
 from raft.requests.pending import PendingRequest
 from tests.raft.support.clock import SteppedClock
 from tests.support.in_process.prompt_node import PromptNode, RawClient, connect
@@ -157,7 +157,42 @@ def test_pipeline_of_alternating_reads_and_writes_needs_few_raft_entries(
 
     logged = [argv for data in node.entries[before:] for _, argv in decode_payload(data)[1]]
     assert len(node.entries) - before == 2
-    assert len(logged) == 200 + 1
+    assert len(logged) == 250 + 1
+
+
+@pytest.mark.parametrize(
+    ("level", "names"),
+    [(BARE_READS_LEVEL - 1, b"EXEC SET EXEC EXEC"), (BARE_READS_LEVEL, b"GET SET HLEN GET")],
+)
+def test_reads_between_writes_are_logged_in_a_form_that_all_members_know(
+    server: TCPServer, node: PromptNode, names: bytes
+) -> None:
+    client = RawClient(server)
+
+    client.send_lines("GET a", "SET a 1", "HLEN a", "GET a")
+
+    assert client.file.readline() + client.file.readline() == b"$-1\r\n+OK\r\n"
+    assert client.file.readline().startswith(b"-WRONGTYPE")
+    client.expect("$1 1")
+    assert [argv[0] for _, argv in decode_payload(node.entries[-1])[1]] == names.split()
+
+
+def test_reads_in_a_refused_entry_are_still_answered(
+    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(commands: Sequence[bytes], on_done: Callable[..., None], **_: object) -> None:
+        pending = PendingRequest(0, 0.0, on_done)
+        pending.error = NoSpaceError("the disk is full")
+        pending.finish()
+
+    client = RawClient(server)
+    monkeypatch.setattr(node, "propose_later", refuse)
+
+    client.send_lines("GET a", "SET a 1", "EXISTS a")
+
+    client.expect("$-1")
+    assert b"the disk is full" in client.file.readline()
+    client.expect(":0")
 
 
 def test_transactions_share_a_log_entry_even_if_the_first_is_split_across_packets(
@@ -513,14 +548,14 @@ def test_read_is_authorized_again_if_the_acl_changes_just_before_it_runs(
 ) -> None:
     batch, client = Batch(server.service), RawClient(server)
 
-    def check(run: Sequence[list[bytes]]) -> str:
-        if run[0][0] != b"GET":
-            return ""
+    def check(argv: list[bytes]) -> str | None:
+        if argv[0] != b"GET":
+            return None
         client.send_lines("ACL SETUSER default -keys")
         client.expect("+OK")
         return "read"
 
-    monkeypatch.setattr("kvstore.node.execution.routing.simple_request_kind", check)
+    monkeypatch.setattr("kvstore.node.execution.pipeline.simple_kind", check)
     add(batch, clients[0][0], [[b"GET", b"a"]])
     batch.start()
 
@@ -559,13 +594,12 @@ def test_sort_and_bitfield_commands_enter_the_raft_log_only_if_they_write(
 def test_xreadgroup_is_handled_as_a_plain_write_unless_it_may_block() -> None:
     request = b"XREADGROUP GROUP group consumer %b 1 STREAMS stream >"
 
-    assert (
-        dispatch.simple_request_kind(dispatch.parse_commands([(request % b"COUNT").split()]))
-        == "write"
+    counted, blocking = dispatch.parse_commands(
+        [(request % b"COUNT").split(), (request % b"BLOCK").split()]
     )
-    assert (
-        dispatch.simple_request_kind(dispatch.parse_commands([(request % b"BLOCK").split()])) == ""
-    )
+
+    assert dispatch.simple_kind(counted) == "write"
+    assert dispatch.simple_kind(blocking) is None
 
 
 def test_newer_read_command_never_skips_the_check_for_outdated_members(
@@ -576,7 +610,7 @@ def test_newer_read_command_never_skips_the_check_for_outdated_members(
 
     monkeypatch.setattr(spec, "level", PROGRAM.level)
 
-    assert dispatch._simple_kind_of(spec) == ""
+    assert dispatch._simple_kind_of(spec) is None
 
 
 @pytest.mark.slow
@@ -589,7 +623,7 @@ def test_fast_path_accepts_only_requests_that_pass_full_validation(
     session: str, name: bytes, args: list[bytes]
 ) -> None:
     argv = [*session.encode().split(), name, *args]
-    if way := dispatch.simple_request_kind(dispatch.parse_commands([argv])):
+    if way := dispatch.simple_kind(*dispatch.parse_commands([argv])):
         assert way in dispatch.validate(argv).flags
         assert not registry.has_absolute_expiry(argv)
 

@@ -101,7 +101,8 @@ def test_each_kind_of_client_and_command_is_routed_to_the_expected_handler(
     [
         (["SET a 1", "SET b 2"], FAST_PATH, 0),
         (["SET a 1", "INCR n"], SIMPLE, 0),
-        (["SET a 1", "GET a"], ADMITTED, 0),
+        (["SET a 1", "GET a"], SIMPLE, 0),
+        (["SET a 1", "GET a", "MULTI", "INCR n", "EXEC"], ADMITTED, 0),
         (["MULTI", "INCR n", "EXEC"], ADMITTED, 0),
         (["WATCH k", "GET k"], ADMITTED, 1),
         (["MULTI", "INCR n"], LOCAL, 2),
