@@ -175,9 +175,11 @@ def from_json(kind: str, value: object, expiries: object = None) -> RdbValue:
 
 
 def _read_bytes(value: object) -> bytes:
+    if isinstance(value, str):
+        return value.encode()
     if isinstance(value, dict) and "base64" in value:
         return from_base64(_read_object(value, "base64")["base64"])
-    if isinstance(value, bool) or not isinstance(value, str | int | float):
+    if isinstance(value, bool) or not isinstance(value, int | float):
         raise TypeError(f"{preview(value)} is neither text nor a number")
     return str(value).encode()
 

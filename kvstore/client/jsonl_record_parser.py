@@ -10,6 +10,7 @@ they may be the user's own data, but the warning suggests ``expires_ms`` or ``da
 
 from __future__ import annotations
 
+import codecs
 import difflib
 import json
 import re
@@ -36,7 +37,13 @@ _OPTIONS: Final = ("database", "expires_ms", json_collections.FIELD_EXPIRIES_FIE
 _FIELDS: Final = {
     name.replace("_", ""): name for name in ("key", "key_base64", "type", *_TYPES, *_OPTIONS)
 }
-_KEY_VALUE_FIELDS: Final = frozenset(("key", "value"))
+# The sets of names that most lines have, each with its field for the value. Such a line can't
+# contradict itself, and so needs fewer checks.
+_USUAL_NAMES: Final = {
+    frozenset(("key", kind, *options)): kind
+    for kind in _TYPES
+    for options in ((), ("database",), ("expires_ms",), ("database", "expires_ms"))
+}
 _SEPARATORS: Final = re.compile(r"[\s_-]")
 _OTHER_EXPIRY: Final = re.compile(
     r"(p?expir(e|es|y|ation)|p?ttl|timetolive|ex|px)"
@@ -63,7 +70,7 @@ def parse_entry(raw: bytes, key_field: str | None, now_ms: int) -> ParsedLine:
     field is the key.
     """
     try:
-        text = raw.decode("utf-8-sig").strip()
+        text = raw.removeprefix(codecs.BOM_UTF8).decode().strip()
         found = json_fields.parse_line(text)
         if isinstance(found, list):
             raise BadRequestError("an array: write one object on each line, as `jq -c '.[]'` does")
@@ -90,10 +97,24 @@ def parse_entry(raw: bytes, key_field: str | None, now_ms: int) -> ParsedLine:
 
 def _parse_object(found: dict[str, Any], text: str, now_ms: int) -> ParsedLine:
     notes: set[str] = set()
-    if type(found) is dict and found.keys() == _KEY_VALUE_FIELDS:  # fast path
-        key, value = _parse_key(found["key"]), _parse_value(found["value"], text, "value", notes)
-        return ParsedLine(key, value, notes=frozenset(notes))
-    fields, names = _extract_known_fields(found, notes)
+    if type(found) is dict and (kind := _USUAL_NAMES.get(frozenset(found))):
+        fields, key, name = found, _parse_key(found["key"]), kind
+    else:
+        fields, names = _extract_known_fields(found, notes)
+        key, kind = _choose_key_and_kind(found, fields, names, notes)
+        name = names[kind]
+    if kind == "value":
+        content: RdbValue = _parse_value(fields[kind], text, name, notes)
+    else:
+        content = _parse_exported_value(fields, kind)
+    database = _optional_field(fields, "database", json_fields.parse_whole_number)
+    return ParsedLine(key, content, _expiry_ms(fields, now_ms, notes), database, frozenset(notes))
+
+
+def _choose_key_and_kind(
+    found: dict[str, Any], fields: dict[str, Any], names: dict[str, str], notes: set[str]
+) -> tuple[bytes, str]:
+    """Return the key, and the field that has the value. Raises BadRequestError if that is unclear."""
     keys = {_parse_key(fields["key"])} if "key" in fields else set()
     if (binary_key := _optional_field(fields, "key_base64", json_fields.from_base64)) is not None:
         keys.add(binary_key)
@@ -118,14 +139,7 @@ def _parse_object(found: dict[str, Any], text: str, now_ms: int) -> ParsedLine:
     # fields are ignored.
     notes.update(f"The field {names[o]!r} is left out where there is a value." for o in others)
     _check_type(fields, kind, notes)
-    if kind == "value":
-        content: RdbValue = _parse_value(fields[kind], text, names[kind], notes)
-    else:
-        content = _parse_exported_value(fields, kind)
-    database = _optional_field(fields, "database", json_fields.parse_whole_number)
-    return ParsedLine(
-        keys.pop(), content, _expiry_ms(fields, now_ms, notes), database, frozenset(notes)
-    )
+    return keys.pop(), kind
 
 
 # ---- Names ---------------------------------------------------------------------------------------
@@ -223,7 +237,7 @@ def _check_type(fields: dict[str, Any], kind: str, notes: set[str]) -> None:
 
 def _parse_key(key: object) -> bytes:
     """The key as bytes. Raises BadRequestError or ValueError."""
-    if isinstance(key, bool) or not isinstance(key, str | int):
+    if type(key) not in (str, int):
         raise BadRequestError(f"the key is neither text nor an integer: {preview(key)}")
     return str(key).encode()
 

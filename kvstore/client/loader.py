@@ -5,6 +5,9 @@ resumes at the checkpoint's offset. The checkpoint also has a hash of all bytes 
 so the load starts over if the file has changed. A batch that was interrupted is stored again, which
 is harmless.
 
+The small keys of a batch are stored by one MRESTORE, which writes all of them or none. If it writes
+none, for example because one of them exists, each key is stored by its own request.
+
 Rule: without ``force``, a load replaces nothing. It is refused if the cluster has any of the file's
 keys with another value, and it leaves out a key that somebody else creates while it runs or is
 interrupted.
@@ -26,7 +29,7 @@ from itertools import groupby
 from mmap import ACCESS_READ, mmap
 from operator import attrgetter
 from pathlib import Path
-from typing import BinaryIO, Final, NamedTuple, cast
+from typing import BinaryIO, Final, cast
 
 from kvstore.client import KVStoreClient
 from kvstore.client.aof_detection import find_aof
@@ -36,8 +39,10 @@ from kvstore.client.load_input import LoadError as LoadError
 from kvstore.client.load_input import open_input, read_lines
 from kvstore.client.terminal_output import escaped_line, safe_console, safe_printer
 from kvstore.client.value_to_commands import (
+    BULK_REFUSALS,
     Request,
     is_key_taken,
+    request_to_set_all,
     requests_to_set,
     without_replacing,
 )
@@ -45,12 +50,13 @@ from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.protocol.replies import Reply
+from kvstore.store.data.packed_values import pack_value
 from kvstore.store.data.rdb import rdb_file_reader
 from kvstore.store.data.rdb.file_format import MAGIC, has_rdb_magic
 from kvstore.store.data.rdb.serialization import RdbError, RdbValue
 from kvstore.system.private_files import open_to_append
 
-LOAD_BATCH_LINES_MAX: Final = 500
+LOAD_BATCH_LINES_MAX: Final = 1000
 LOAD_BATCH_BYTES_MAX: Final = 1024 * 1024
 REPORT_EVERY_S: Final = 2.0
 ERRORS_SHOWN_MAX: Final = 5
@@ -76,6 +82,14 @@ class LoadPosition:
     # it.
     database: int = 0
     is_begun: bool = False  # whether the check for existing keys is over, and keys may be stored
+
+    def advance(self, batch: Sequence[_LoadItem], errors: Mapping[int, str]) -> None:
+        """Move past a batch. ``errors`` has an entry for the index of each rejected item."""
+        self.offset += sum([len(line.raw) for line in batch])
+        self.database = batch[-1].database
+        self.lines += len(batch) - sum([line.is_library for line in batch])
+        self.stored += sum([line.is_key and at not in errors for at, line in enumerate(batch)])
+        self.bad += len(errors)
 
     def save(self, path: Path) -> None:
         """Write the checkpoint. Raises LoadError."""
@@ -185,9 +199,12 @@ def load(
                     client.in_database(number, timeout_s=timeout_s)
                 )
             _print_new_warnings(batch, noted, report)
-            _store_batch(clients[which], batch, position, guard, left_out, report)
-            for line in batch:
-                digest.update(line.raw)
+            errors = _store_batch(clients[which], batch, guard)
+            _report_rejects(
+                _name_rejects(batch, errors, position, is_dump), position, left_out, report
+            )
+            position.advance(batch, errors)
+            digest.update(b"".join([line.raw for line in batch]))
             position.digest = digest.hexdigest()
             position.save(progress_path)
             advance()
@@ -210,14 +227,14 @@ def _keys_of_file(path: Path, key_field: str | None, database: int) -> Iterator[
                 with suppress(BadRequestError):
                     entry = parse_entry(line, key_field, time.time_ns() // 1_000_000)
                     number = database if entry.database is None else entry.database
-                    yield _LoadItem(line, entry.key, database=number, content=entry.content)
+                    yield _LoadItem(line, number, entry.key, entry.content)
             return
         with mmap(file.fileno(), 0, access=ACCESS_READ) as data, suppress(RdbError):
             start = 0
             for record in rdb_file_reader.read_records(data, 0, 0):
                 if not isinstance(record.content, str | rdb_file_reader.LibraryCode):
                     raw, number = data[start : record.end], record.database or database
-                    yield _LoadItem(raw, record.key, database=number, content=record.content)
+                    yield _LoadItem(raw, number, record.key, record.content)
                 start = record.end
 
 
@@ -287,20 +304,27 @@ def _seek_to_checkpoint(
 # ---- One line ------------------------------------------------------------------------------------
 
 
-class _LoadItem(NamedTuple):
+@dataclass(slots=True)
+class _LoadItem:
     """One line of a JSONL file or one key of an RDB dump, ready to be stored or rejected."""
 
     raw: bytes
-    key: bytes = b""
-    requests: Sequence[Request] = ()  # the requests that store the item, to be sent in order
-    error_text: str = ""
     # The database to store the item in. When loading an RDB dump, 0 stands for the database that
     # the client has selected.
-    database: int = 0
+    database: int
+    key: bytes = b""
+    content: RdbValue = b""  # the key's value, or the library's code
+    expires_ms: int = 0
     notes: frozenset[str] = frozenset()  # warnings for the user, each shown once
-    name: str = ""  # names the item in errors; if empty, the line number is used
-    keys: int = 1  # how many keys the item counts as: 0 for a function library
-    content: RdbValue = b""  # the key's value
+    is_key: bool = True  # False for a blank or unreadable line, and for a function library
+    is_library: bool = False
+    error_text: str = ""
+
+    def build_requests(self) -> list[Request]:
+        """Return the requests that store this item alone, in order. Raises TooLargeError."""
+        if self.is_library:
+            return [("FUNCTION", "LOAD", "REPLACE", cast(bytes, self.content))]
+        return requests_to_set(self.key, self.content, self.expires_ms)
 
 
 def _rdb_items(file: BinaryIO, position: LoadPosition) -> Iterator[_LoadItem]:
@@ -314,54 +338,40 @@ def _rdb_items(file: BinaryIO, position: LoadPosition) -> Iterator[_LoadItem]:
 
 
 def _item_from_record(record: rdb_file_reader.Record, raw: bytes) -> _LoadItem:
-    line = _LoadItem(
-        raw,
-        record.key,
-        database=record.database,
-        notes=record.dropped,
-        name=printable(record.key),
-    )
-    if isinstance(record.content, str):
-        return line._replace(error_text=record.content)
-    if isinstance(record.content, rdb_file_reader.LibraryCode):
-        request = b"FUNCTION", b"LOAD", b"REPLACE", record.content.code
-        return line._replace(requests=[request], name="a library of functions", keys=0)
-    try:
-        requests = requests_to_set(record.key, record.content, record.expires_ms)
-    except BadRequestError as error:
-        return line._replace(error_text=str(error))
-    return line._replace(requests=requests, content=record.content)
+    _, database, key, content, expires_ms, notes = record
+    if isinstance(content, str):
+        return _LoadItem(raw, database, key, notes=notes, is_key=False, error_text=content)
+    if isinstance(content, rdb_file_reader.LibraryCode):
+        return _LoadItem(raw, database, content=content.code, is_key=False, is_library=True)
+    return _LoadItem(raw, database, key, content, expires_ms, notes)
 
 
 def _reject_if_database_missing(line: _LoadItem, databases: int) -> _LoadItem:
     """Return the item, marked as bad if the cluster does not have its database."""
-    if line.database < databases:
-        return line
-    error_text = f"it is in database {line.database}, and there are {databases} here (--databases)"
-    return line._replace(requests=(), error_text=line.error_text or error_text)
+    if line.database >= databases and not line.error_text:
+        line.error_text = (
+            f"it is in database {line.database}, and there are {databases} here (--databases)"
+        )
+    return line
 
 
 def _parse_json_line(raw: bytes, key_field: str | None, database: int) -> _LoadItem:
     """Parse a line of JSONL. Its key goes into ``database`` unless the line names another."""
-    if not raw.removeprefix(codecs.BOM_UTF8).strip():
-        return _LoadItem(raw, database=database)
     try:
-        entry = parse_entry(raw, key_field, time.time_ns() // 1_000_000)
-        requests = requests_to_set(entry.key, entry.content, entry.expires_ms)
+        key, content, expires_ms, named, notes = parse_entry(
+            raw, key_field, time.time_ns() // 1_000_000
+        )
     except BadRequestError as error:
-        return _LoadItem(raw, error_text=str(error), database=database)
-    if entry.database is not None:
-        database = entry.database
-    return _LoadItem(
-        raw, entry.key, requests, database=database, notes=entry.notes, content=entry.content
-    )
+        is_blank = not raw.removeprefix(codecs.BOM_UTF8).strip()
+        return _LoadItem(raw, database, is_key=False, error_text="" if is_blank else str(error))
+    return _LoadItem(raw, database if named is None else named, key, content, expires_ms, notes)
 
 
 # ---- Batches -------------------------------------------------------------------------------------
 
 
 def _batches(lines: Iterable[_LoadItem]) -> Iterator[list[_LoadItem]]:
-    """Group the items into batches, each of which is sent as one pipeline.
+    """Group the items into batches, each of which is stored together.
 
     A key never occurs twice in a batch. Retries after a failover may reorder a pipeline, so the
     earlier value could overwrite the later one.
@@ -382,7 +392,7 @@ def _batches(lines: Iterable[_LoadItem]) -> Iterator[list[_LoadItem]]:
                 batch, keys, size = [], set(), 0
             batch.append(line)
             size += len(line.raw)
-            if line.requests:
+            if line.is_key:
                 keys.add(line.key)
     except RdbError as error:
         damage = error
@@ -399,78 +409,117 @@ class _Guard:
     repeated: RepeatedKeys
     is_repeating_batch: bool  # whether an interrupted load may have stored a part of the next batch
 
-    def store_if_missing(self, client: KVStoreClient, items: Sequence[_LoadItem]) -> list[Reply]:
-        """Send each item's first request, and return the replies. Raises KVError."""
+    def store_if_missing(
+        self, client: KVStoreClient, items: Sequence[_LoadItem], requests: Sequence[list[Request]]
+    ) -> list[Reply]:
+        """Send the first of each item's requests, and return the replies. Raises KVError."""
         replies = client.execute_many(
             [
-                without_replacing(each.requests[0]) if each.keys else _load_new(each)
-                for each in items
+                without_replacing(first) if item.is_key else ("FUNCTION", "LOAD", first[-1])
+                for item, (first, *_) in zip(items, requests, strict=True)
             ]
         )
-        taken = [at for at, each in enumerate(items) if each.keys and is_key_taken(replies[at])]
+        taken = [at for at, each in enumerate(items) if each.is_key and is_key_taken(replies[at])]
         digests = read_digests(client, [(items[at].key, items[at].content) for at in taken])
         for at, digest in zip(taken, digests, strict=True):
             item = items[at]
             # A large value takes several requests, so an interruption may have left a part of it.
-            is_chunked = len(item.requests) > 1
+            is_chunked = len(requests[at]) > 1
             is_equal = digest == digest_of(item.content)
             if (is_chunked and (is_equal or self.is_repeating_batch)) or self.repeated.has_value(
                 (item.database, item.key), digest
             ):
-                (replies[at],) = client.execute_many(item.requests[:1])
+                (replies[at],) = client.execute_many(requests[at][:1])
             else:
                 replies[at] = None if is_equal else BadRequestError(_EXISTS)
         for at, item in enumerate(items):
-            if not item.keys and "already exists" in str(replies[at]):
+            if item.is_library and "already exists" in str(replies[at]):
                 replies[at] = None if _has_library(client, item) else BadRequestError(_EXISTS)
-        self.is_repeating_batch = False
         return replies
-
-
-def _load_new(library: _LoadItem) -> Request:
-    return "FUNCTION", "LOAD", library.requests[0][-1]
 
 
 def _has_library(client: KVStoreClient, library: _LoadItem) -> bool:
     listed = cast("list[list[Reply]]", client.execute("FUNCTION", "LIST", "WITHCODE"))
-    return any(library.requests[0][-1] in fields for fields in listed)
+    return any(library.content in fields for fields in listed)
 
 
 def _store_batch(
-    client: KVStoreClient,
-    batch: Sequence[_LoadItem],
-    position: LoadPosition,
-    guard: _Guard | None,
-    left_out: Path,
-    report: Printer,
-) -> None:
-    """Store one batch, and advance ``position`` past it.
+    client: KVStoreClient, batch: Sequence[_LoadItem], guard: _Guard | None
+) -> dict[int, str]:
+    """Store one batch, and return why items were rejected, by their index. Raises KVError."""
+    errors, small, others = dict[int, str](), dict[bytes, bytes](), dict[int, _LoadItem]()
+    for at, item in enumerate(batch):
+        if item.error_text:
+            errors[at] = item.error_text
+        elif item.is_key and (packed := pack_value(item.content, item.expires_ms)):
+            small[item.key] = packed
+        elif item.is_key or item.is_library:
+            others[at] = item
+    if small and not _store_together(client, small, replace=guard is None):
+        others |= {at: item for at, item in enumerate(batch) if item.is_key and at not in errors}
+    errors |= _store_each(client, others, guard)
+    if guard:
+        guard.is_repeating_batch = False
+    return errors
 
-    If this raises KVError or OSError, ``position`` is unchanged.
-    """
-    items = [line for line in batch if line.requests]
-    replies = iter(
-        guard.store_if_missing(client, items)
+
+def _store_together(client: KVStoreClient, packed: Mapping[bytes, bytes], *, replace: bool) -> bool:
+    """Store all these keys or none of them, and return which. Raises KVError."""
+    try:
+        return len(packed) > 1 and bool(
+            client.execute(*request_to_set_all(packed, replace=replace))
+        )
+    except BULK_REFUSALS:
+        return False
+
+
+def _store_each(
+    client: KVStoreClient, items: Mapping[int, _LoadItem], guard: _Guard | None
+) -> dict[int, str]:
+    """Store each item with its own requests, and return why some were rejected. Raises KVError."""
+    errors, requests = dict[int, str](), dict[int, list[Request]]()
+    for at, item in items.items():
+        try:
+            requests[at] = item.build_requests()
+        except BadRequestError as error:
+            errors[at] = str(error)
+    replies = (
+        guard.store_if_missing(client, [items[at] for at in requests], [*requests.values()])
         if guard
-        else client.execute_many([line.requests[0] for line in items])
+        else client.execute_many([first for first, *_ in requests.values()])
     )
-    stored = 0
-    failures: list[tuple[str, str]] = []
-    for number, line in enumerate(batch, start=position.lines + 1):
-        error_text = line.error_text
-        if line.requests:
-            reply = next(replies)
-            for request in line.requests[1:]:
-                if not isinstance(reply, KVError):
-                    (reply,) = client.execute_many([request])
-            if isinstance(reply, BadRequestError):
-                error_text = str(reply)
-            elif isinstance(reply, KVError):
-                raise reply
-            else:
-                stored += line.keys
-        if error_text:
-            failures.append((line.name or f"line {number}", error_text))
+    for (at, (_, *rest)), first_reply in zip(requests.items(), replies, strict=True):
+        reply = first_reply
+        for request in rest:
+            if not isinstance(reply, KVError):
+                (reply,) = client.execute_many([request])
+        if isinstance(reply, BadRequestError):
+            errors[at] = str(reply)
+        elif isinstance(reply, KVError):
+            raise reply
+    return errors
+
+
+# ---- Rejected items ------------------------------------------------------------------------------
+
+
+def _name_rejects(
+    batch: Sequence[_LoadItem], errors: Mapping[int, str], position: LoadPosition, is_dump: bool
+) -> list[tuple[str, str]]:
+    """Return the name of each rejected item of the batch at ``position``, with the reason."""
+
+    def name(at: int) -> str:
+        if batch[at].is_library:
+            return "a library of functions"
+        return (is_dump and printable(batch[at].key)) or f"line {position.lines + 1 + at}"
+
+    return [(name(at), why) for at, why in sorted(errors.items())]
+
+
+def _report_rejects(
+    failures: Sequence[tuple[str, str]], position: LoadPosition, left_out: Path, report: Printer
+) -> None:
+    """List the rejected items in the file ``left_out``, and show the first few. Raises OSError."""
     if failures:
         _append_rejects(left_out, failures)
         if not position.bad:
@@ -479,11 +528,6 @@ def _store_batch(
         report(escaped_line(f"{name}: {why}"))
     if position.bad <= ERRORS_SHOWN_MAX < position.bad + len(failures):
         report("(and more, which that file names)")
-    position.offset += sum(len(line.raw) for line in batch)
-    position.database = batch[-1].database
-    position.lines += sum(line.keys for line in batch)
-    position.stored += stored
-    position.bad += len(failures)
 
 
 def _append_rejects(left_out: Path, failures: Iterable[tuple[str, str]]) -> None:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Final
 
-from kvstore.errors import KVError, TooLargeError
+from kvstore.errors import BadRequestError, ForbiddenError, KVError, TooLargeError
 from kvstore.protocol.replies import Reply
 from kvstore.store.data.dump import DUMP_BYTES_MAX, encode_dump
 from kvstore.store.data.rdb.serialization import (
@@ -24,6 +24,9 @@ Request = Sequence[bytes | str | int]
 
 _CHUNK_BYTES: Final = DUMP_BYTES_MAX // 2
 _ELEMENT_BYTES: Final = 16  # estimated overhead of an element, for its lengths and score
+# The errors with which a node may refuse a request for many keys, although it would accept most of
+# them one by one. For example, one key is too long, or the cluster is too old for the command.
+BULK_REFUSALS: Final = (BadRequestError, ForbiddenError)
 
 
 def requests_to_set(key: bytes, content: RdbValue, expires_ms: int = 0) -> list[Request]:
@@ -37,6 +40,11 @@ def requests_to_set(key: bytes, content: RdbValue, expires_ms: int = 0) -> list[
         return [("SET", key, content, *(("PXAT", expires_ms) if expires_ms else ()))]
     data, others = split_restore_payload(key, content, expires_ms)
     return [("RESTORE", key, expires_ms, data, "REPLACE", "ABSTTL"), *others]
+
+
+def request_to_set_all(packed: Mapping[bytes, bytes], *, replace: bool = False) -> Request:
+    """Return one request that sets many keys. Each key's value comes from ``pack_value``."""
+    return "MRESTORE", len(packed), *packed, b"".join(packed.values()), *["REPLACE"] * replace
 
 
 def without_replacing(request: Request) -> Request:

@@ -82,6 +82,7 @@ SHARED: Final = (
     *(
         "kvstore.store.data.rdb_value_conversion",
         "kvstore.store.data.dump",
+        "kvstore.store.data.packed_values",
         "kvstore.store.data.rdb",
     ),  # for exports of backups, and imports from Redis
 )

@@ -9,6 +9,8 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
+from kvstore.store.data.packed_values import pack_value
+
 _ARGUMENTS: Final = {
     **dict.fromkeys(("s", "seconds", "unix-seconds"), "4102444800"),
     **dict.fromkeys(("ms", "milliseconds", "unix-milliseconds"), "4102444800000"),
@@ -16,6 +18,7 @@ _ARGUMENTS: Final = {
     **dict.fromkeys(("value", "old", "message"), '{"a": 1}'),
     "name": "me",
     "digest": "0" * 16,
+    "packed-values": pack_value(b"1", 0).decode(),
     "value...": "several words NX",
     **dict.fromkeys(
         ("increment", "decrement", "timeout-ms", "count", "index", "end", "bit", "n", "length"), "1"

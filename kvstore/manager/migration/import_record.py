@@ -162,6 +162,16 @@ class ImportRecord:
                 [(database, key) for key, row in rows.items() if not row.digest],
             )
 
+    def confirm_pending(self, database: int, version: int) -> None:
+        """Record that all pending keys were written, and have this version."""
+        with self._db:
+            self._db.execute(
+                "INSERT OR REPLACE INTO key SELECT database, key, ?, digest, expires_ms, ?, groups, dump"
+                " FROM pending WHERE database = ?",
+                (self._run, version, database),
+            )
+            self._db.execute("DELETE FROM pending WHERE database = ?", (database,))
+
     def count_unseen(self, database: int) -> int:
         """Return how many imported keys this run has not found, apart from expired ones."""
         (count,) = self._db.execute(

@@ -15,11 +15,16 @@ from __future__ import annotations
 import secrets
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import chain, compress, islice
+from itertools import chain, compress, filterfalse, islice
 from typing import Final, NamedTuple, cast
 
 from kvstore.client import KVStoreClient
-from kvstore.client.value_to_commands import Request, requests_to_set
+from kvstore.client.value_to_commands import (
+    BULK_REFUSALS,
+    Request,
+    request_to_set_all,
+    requests_to_set,
+)
 from kvstore.errors import BadRequestError, KVError, MismatchError
 from kvstore.manager.migration.copying import BATCH_BYTES_MAX
 from kvstore.manager.migration.import_record import ImportedKey, ImportRecord
@@ -27,6 +32,7 @@ from kvstore.manager.migration.key_value_record import NO_KEY, KeyCopy, is_expir
 from kvstore.manager.migration.redis_connection import PAGE_KEYS
 from kvstore.protocol.replies import Reply
 from kvstore.store.data.dump import DUMP_BYTES_MAX
+from kvstore.store.data.packed_values import pack_value
 from kvstore.store.data.rdb.serialization import RdbError
 
 # No key ever has this version. In the record, it marks a key that the import must not change. A CAS
@@ -141,6 +147,8 @@ class ImportWriter:
 
     def read_versions(self, keys: Sequence[bytes]) -> list[int]:
         """Return each key's version here, or 0 if it is missing. Raises KVError."""
+        with suppress(*BULK_REFUSALS):
+            return cast("list[int]", self._client.execute("VERSIONS", *keys))
         return [*map(_parse_version, self._client.execute_many([*map(_version_request, keys)]))]
 
     def scan_pages(self) -> Iterator[list[bytes]]:
@@ -161,7 +169,8 @@ class ImportWriter:
 
     def write(self, writes: Mapping[bytes, Write]) -> tuple[list[bytes], dict[bytes, str]]:
         """Return the keys that were written, and why others differ. Raises KVError."""
-        done, problems = list[bytes](), dict[bytes, str]()
+        done, problems = self._create_together(writes), dict[bytes, str]()
+        writes = {key: writes[key] for key in filterfalse({*done}.__contains__, writes)}
         for attempt in range(1, ATTEMPTS_MAX + 1):
             again = {}
             for key, outcome in self._attempt(writes).items():
@@ -212,12 +221,6 @@ class ImportWriter:
         large = [key for key, write in writes.items() if _is_large(write.copy)]
         small = {key: write for key, write in writes.items() if key not in large}
         outcomes: dict[bytes, _Outcome | str] = {}
-        if (
-            len(fresh := {k: write for k, write in small.items() if _is_new_plain_string(write)})
-            > 1
-        ):
-            outcomes |= self._create_strings(fresh)
-            small = {key: write for key, write in small.items() if key not in outcomes}
         try:
             replies = self._commit(small)
         except BadRequestError as error:
@@ -230,15 +233,21 @@ class ImportWriter:
             )
         return outcomes
 
-    def _create_strings(self, writes: Mapping[bytes, Write]) -> dict[bytes, _Outcome]:
-        """Write new strings with one command, which is fastest. If one exists, write nothing."""
-        rows = {key: write.to_record() for key, write in writes.items()}
-        args = [arg for key, write in writes.items() for arg in (key, write.copy.string or b"")]
-        is_done, reply = self._execute(rows, [("MSETNX", *args), _version_request(args[0])])
-        outcome = _Outcome(True, _parse_version(reply))
-        outcomes = dict.fromkeys(writes, outcome) if is_done == 1 else {}
-        self._record_outcomes(rows, outcomes)
-        return outcomes
+    def _create_together(self, writes: Mapping[bytes, Write]) -> list[bytes]:
+        """Write the new, small keys with one command, and return them. If one exists, write none."""
+        packed = {key: data for key, write in writes.items() if (data := _pack_if_new(write))}
+        if len(packed) < 2:
+            return []
+        rows = {key: writes[key].to_record() for key in packed}
+        try:
+            (version,) = self._execute(rows, [request_to_set_all(packed)])
+        except BULK_REFUSALS:
+            return []
+        if not (version and isinstance(version, int)):
+            self._record.record_imported(self._database, {})
+            return []
+        self._record.confirm_pending(self._database, version)
+        return [*packed]
 
     def _write_alone(self, key: bytes, write: Write) -> _Outcome | str:
         is_staged = bool(write.copy.dump) or _is_large(write.copy)
@@ -321,7 +330,7 @@ class ImportWriter:
                 *requests,
                 ("HSET", self._last_receipt, "batch", batch),
             )[2:-1]
-        except BadRequestError:
+        except BULK_REFUSALS:
             self._record.record_imported(self._database, {})
             raise
 
@@ -340,8 +349,17 @@ def _is_large(copy: KeyCopy) -> bool:
     return len(copy.dump) > INLINE_DUMP_BYTES_MAX or len(copy.string or b"") > BATCH_BYTES_MAX
 
 
-def _is_new_plain_string(write: Write) -> bool:
-    return write.copy.string is not None and not write.copy.expires_ms and not write.last.version
+def _pack_if_new(write: Write) -> bytes:
+    """Return the value for MRESTORE, or b"" unless the key is new here, and small."""
+    copy = write.copy
+    if write.last.version or write.is_stream or copy == NO_KEY or _is_large(copy):
+        return b""
+    try:
+        return pack_value(
+            read_dump(copy.dump) if copy.string is None else copy.string, copy.expires_ms
+        )
+    except RdbError:
+        return b""
 
 
 def _describe_conflict(write: Write) -> str:

@@ -11,6 +11,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import filterfalse
 from typing import Final, cast
 
 from kvstore.errors import BadRequestError, BusyError, KVError, NoPrimaryError, NotPrimaryError
@@ -179,11 +180,13 @@ class ShardRouter:
         Adds their replies to ``replies``. Returns "" if all were answered, or else an error
         message.
         """
+        unanswered = [*filterfalse(replies.__contains__, range(len(requests)))]
         groups: dict[Address, list[int]] = defaultdict(list)
-        for number, (key, _) in enumerate(requests):
-            if number not in replies:
-                slot = crc16_slot(key) if self.is_cluster else 0
-                groups[self._master_by_slot[slot]].append(number)
+        if self.is_cluster:
+            for number in unanswered:
+                groups[self._master_by_slot[crc16_slot(requests[number][0])]].append(number)
+        elif unanswered:
+            groups[self._master_by_slot[0]] = unanswered
         why = ""
         in_flight: list[tuple[Address, list[int], Iterator[Reply]]] = []
         for address, numbers in groups.items():

@@ -97,6 +97,7 @@ _OWN_EQUIVALENTS: Final = {
     "del": "delete",
     "get": "gets",
     "set": "cas",
+    "restore": "mrestore",
     "sync": "backup",
     "psync": "backup",
 }

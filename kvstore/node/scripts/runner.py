@@ -115,7 +115,7 @@ _CALLABLE: Final = _KEYLESS_COMMANDS | {
 
 # The writes that can unblock a client, by command group or by name.
 _BLOCKING_GROUPS: Final = frozenset(("list", "sorted-set", "geo", "stream"))
-_ANY_TYPE_WRITES: Final = frozenset(("RENAME", "RENAMENX", "RESTORE", "RESTORE-ASKING", "SORT"))
+_ANY_TYPE_WRITES: Final = frozenset(("RENAME", "RENAMENX", *RESTORE_COMMANDS, "MRESTORE", "SORT"))
 _ACROSS_DATABASES: Final = frozenset(("COPY", "MOVE", "SWAPDB"))
 # When a node is out of memory or disk space, a script may still add data if it has deleted
 # something first. A script that has called one of these commands may not, even after a deletion.

@@ -22,7 +22,7 @@ from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS, validat
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.unsupported_commands import module_hint
 from kvstore.store.commands import server_command_specs
-from kvstore.store.data import dump, gets_command, keys, sort
+from kvstore.store.data import dump, gets_command, keys, packed_values, sort
 from kvstore.store.data.basic_types import (
     bitmaps,
     hashes,
@@ -39,8 +39,8 @@ from kvstore.version import PROGRAM
 
 # The modules that declare the commands on keys. HELP and the docs list them in this order.
 _MODULES: Final = (
-    *(strings, gets_command, increx, lcs, bitmaps, keys, dump, sort, hashes, lists, sets),
-    *(member_commands, range_commands, set_algebra_commands, geo, hyperloglog),
+    *(strings, gets_command, increx, lcs, bitmaps, keys, dump, packed_values, sort),
+    *(hashes, lists, sets, member_commands, range_commands, set_algebra_commands, geo, hyperloglog),
     *(stream_commands, group_commands, delete_and_nack, xinfo),
 )
 DECLARED: Final = tuple(each for module in _MODULES for each in module.commands.declared)

@@ -1,7 +1,7 @@
-"""GETS, a command that Redis lacks: it returns a key's whole value, of any type, and its version.
+"""GETS and VERSIONS, which Redis lacks: they return the versions of keys of any type.
 
-This store's plain-text protocol shows the value as JSON: a hash as an object, a list and a set as
-arrays, a sorted set as an object of scores, and a stream as its entries in order.
+GETS also returns the whole value. The plain-text protocol shows that as JSON: a hash as an object, a
+list and a set as arrays, a sorted set as an object of scores, and a stream as its entries in order.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from kvstore.protocol.replies import Reply
+from kvstore.protocol.replies import Argv, Reply
 from kvstore.store.data.basic_types import hashes, lists, sets
 from kvstore.store.data.engine.block_strings import string_reply
 from kvstore.store.data.engine.command_declaration import CommandGroup
@@ -17,6 +17,7 @@ from kvstore.store.data.engine.keyspace import Keyspace
 from kvstore.store.data.engine.value_types import EXPIRING_HASH, HASH, LIST, SET, SORTED_SET, STREAM
 from kvstore.store.data.stream import stream_commands
 from kvstore.store.data.zset import sorted_set
+from kvstore.version import IMPORT_COMMANDS_LEVEL
 
 commands: Final = CommandGroup("string")
 
@@ -28,6 +29,13 @@ def gets(keys: Keyspace, key: bytes) -> Reply:
     read = _READERS.get(value[0]) if isinstance(value, str) else None
     reply = string_reply(keys, value) if read is None else read(keys, key)
     return None if reply is None else [reply, keys.version(key)]
+
+
+@commands.read("VERSIONS key [key ...]", "kv-0.15 fast: RO", level=IMPORT_COMMANDS_LEVEL)
+def versions(keys: Keyspace, names: Argv) -> Reply:
+    """Returns the version of each key, or 0 if it does not exist."""
+    keys.report_expired(names)
+    return [0 if keys.get(key) is None else keys.version(key) for key in names]
 
 
 def _scores(keys: Keyspace, key: bytes) -> Reply:

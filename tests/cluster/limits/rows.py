@@ -13,6 +13,7 @@ from typing import Final
 
 from benchmarks.harness.recordings import load_recording
 from kvstore.store.commands.registry import COMMANDS
+from kvstore.store.data.packed_values import pack_value
 from tests.cluster.limits.servers import Request
 from tests.support.usages import requests
 
@@ -87,7 +88,7 @@ RENAME string new | RENAMENX string new | COPY string new | MOVE string 1 | SWAP
 DEL string | DELETE string | UNLINK string | FLUSHALL | FLUSHDB | PERSIST volatile
 EXPIRE string 100000 | PEXPIRE string 100000000 | EXPIREAT string 4102444800
 PEXPIREAT string 4102444800000 | RESTORE new 0 (dump) | RESTORE-ASKING new 0 (dump)
-SORT list ALPHA STORE new | SORT list ALPHA | SORT_RO list ALPHA
+MRESTORE 1 new (packed) | SORT list ALPHA STORE new | SORT list ALPHA | SORT_RO list ALPHA
 OBJECT ENCODING string | OBJECT FREQ string | OBJECT IDLETIME string | OBJECT REFCOUNT string
 MEMORY DOCTOR | MEMORY MALLOC-STATS | MEMORY OVERVIEW | MEMORY PURGE | MEMORY SCAN 0 0
 MEMORY STATS | MEMORY USAGE string
@@ -181,6 +182,7 @@ _LIBRARY: Final = """#!lua name=library
 redis.register_function{function_name='nothing', callback=function() end, flags={'no-writes'}}"""
 _LONG_ARGUMENTS: Final[Mapping[str, str | bytes]] = {
     "(dump)": bytes.fromhex("00c0010a002678e7b6d10111fc"),  # DUMP of the string "1"
+    "(packed)": pack_value(b"1", 0),
     "(libraries)": bytes.fromhex(  # FUNCTION DUMP of one empty function
         "f53823216c7561206e616d653d6c0a72656469732e72656769737465725f66756e6374696f6e28276627"
         "2c66756e6374696f6e282920656e64290a00836d99faeb41497d"
@@ -191,9 +193,9 @@ _LONG_ARGUMENTS: Final[Mapping[str, str | bytes]] = {
 
 # Maps a row to the commands that should behave like it, but that Redis 7.0 lacks or disables.
 _LIKE: Final = {
-    "GET string": "DIGEST, GETS, HTTL, HPTTL, HEXPIRETIME, HPEXPIRETIME",
+    "GET string": "DIGEST, GETS, VERSIONS, HTTL, HPTTL, HEXPIRETIME, HPEXPIRETIME",
     "SCRIPT LOAD return": "SCRIPT SHOW",
-    "SET new 1": "CAS, MSETEX, INCREX, HSETEX",
+    "SET new 1": "CAS, MSETEX, MRESTORE, INCREX, HSETEX",
     "DEL string": """DELETE, DELEX, DELIFEQ, HGETDEL, XDELEX, XACKDEL, XNACK, SESSION, ONCE ACK,
         ONCE NACK""",
     "EXPIRE string 100000": "HEXPIRE, HPEXPIRE, HEXPIREAT, HPEXPIREAT, HPERSIST, HGETEX",
@@ -204,7 +206,9 @@ _LIKE_BY_COMMAND: Final = {
     name.strip(): row for row, names in _LIKE.items() for name in names.split(",")
 }
 # The replies of these commands vary between runs: they hold versions, ids, sizes or idle times.
-_UNSTABLE: Final = frozenset(("CAS", "GETS", "MEMORY", "OBJECT", "ONCE", "SESSION", "XINFO"))
+_UNSTABLE: Final = frozenset(
+    ("CAS", "GETS", "VERSIONS", "MRESTORE", "MEMORY", "OBJECT", "ONCE", "SESSION", "XINFO")
+)
 
 
 def _command_row(commands: Sequence[Sequence[str]]) -> Row:

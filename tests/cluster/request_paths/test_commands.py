@@ -20,9 +20,9 @@ from tests.support.usages import requests
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 _LEFT_OUT: Final = {
-    *("CAS", "GETS", "SESSION"),  # Their replies contain versions or ids that never repeat.
+    *("CAS", "GETS", "VERSIONS", "SESSION"),  # Their replies have unique versions or ids.
     *("DBSIZE", "KEYS", "RANDOMKEY", "SCAN"),  # Some paths create extra keys.
-    *("RESTORE", "RESTORE-ASKING"),  # Their argument is binary.
+    *("RESTORE", "RESTORE-ASKING", "MRESTORE"),  # Their argument is binary.
     "ONCE",  # It changes the connection's state. See tests/kvstore/node/execution/test_resume.py.
 }
 # The arity error is worded differently inside scripts, as it is in Redis.

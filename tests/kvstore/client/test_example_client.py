@@ -964,7 +964,8 @@ def test_file_import_stores_a_large_value_in_the_selected_database(
 
 
 def test_file_import_reports_a_refused_line_and_stores_the_rest(cluster: FakeCluster, load) -> None:
-    cluster.faults.append(TooLargeError("the request is too large"))
+    """The first refusal is for the request with all keys, and the second for the first key."""
+    cluster.faults.extend([TooLargeError("the request is too large")] * 2)
 
     output = load(*pairs(10), exit_status=1)
 
@@ -978,15 +979,14 @@ def test_interrupted_jsonl_import_resumes_after_the_last_stored_line(
 ) -> None:
     """The stored lines are not sent again, but they are included in the final count."""
     value(cluster, "warm up")
-    cluster.faults.extend([*[None] * 500, NoSpaceError("the disk is full")])
+    cluster.faults.extend([None, NoSpaceError("the disk is full")])
 
     output = load(*pairs(1200), exit_status=1)
-    stored_first = cluster.done["SET"]
     assert "the disk is full\nTo continue, run the same command" in output
 
     output = load(*pairs(1200))
-    assert cluster.done["SET"] == stored_first + 700
-    assert "Resuming after line 500" in output
+    assert (cluster.done["MRESTORE"], cluster.done["SET"]) == (2, 0)
+    assert "Resuming after line 1,000" in output
     assert "Stored 1,200 of 1,200 lines" in output
     assert len(cluster.store) == 1200
     assert [path.name for path in tmp_path.iterdir()] == ["data.jsonl"]

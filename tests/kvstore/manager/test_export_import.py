@@ -261,6 +261,30 @@ def test_import_of_a_file_replaces_keys_only_if_it_is_forced(
     assert (here.get("deleted"), third.llen("jobs")) == (b"old", 1)
 
 
+@pytest.mark.parametrize("is_file", [False, True], ids=["Redis", "file"])
+@pytest.mark.parametrize("is_refused", [False, True], ids=["together", "one by one"])
+def test_small_keys_need_no_request_each_unless_the_bulk_command_is_refused(
+    single: Cluster, source: redis.Redis, here: redis.Redis, is_file: bool, is_refused: bool
+) -> None:
+    source.pipeline().set("a", 1).set("b", 2, ex=3600).hset("c", "f", 3).sadd("d", 4).execute()
+    source.rpush("e", 5)
+    source.save()
+    dump = Path(source.config_get("dir")["dir"], "dump.rdb")
+    here.config_resetstat()
+    here.execute_command("ACL SETUSER default", "-mrestore" if is_refused else "+mrestore")
+    try:
+        if is_file:
+            single.manager.import_from_redis(str(dump), lambda _: None)
+        else:
+            assert run_import(single, source).startswith("5 keys came")
+    finally:
+        here.execute_command("ACL SETUSER default +@all")
+
+    assert contents_of(here, [*"abcde"]) == contents_of(source, [*"abcde"])
+    assert here.pexpiretime("b") == source.pexpiretime("b")
+    assert ("cmdstat_restore" in here.info("commandstats")) is is_refused
+
+
 def test_file_is_imported_again_without_force_after_a_bad_line_was_corrected(
     single: Cluster, here: redis.Redis, tmp_path: Path
 ) -> None:
@@ -456,9 +480,12 @@ def test_resumed_import_keeps_writes_to_the_keys_of_its_last_transaction(
         source.xadd(key, {"f": "v"}, id="1-1")
         source.xgroup_create(key, "group", "0")
         source.xreadgroup("group", "ann", {key: ">"})
-    with interrupted_transaction(monkeypatch, is_written=True):
+    with interrupted_transaction(monkeypatch, is_written=True):  # that of the lists
         run_import(single, source)
-    here.pipeline().rpop("popped").delete("deleted").xack("acknowledged", "group", "1-1").execute()
+    assert here.rpop("popped") and here.delete("deleted")
+    with interrupted_transaction(monkeypatch, is_written=True):  # that of the streams
+        run_import(single, source)
+    assert here.xack("acknowledged", "group", "1-1")
     for key in ("untouched", "popped", "deleted"):
         source.rpush(key, "c")
     for key in ("stream", "acknowledged"):
@@ -474,7 +501,7 @@ def test_resumed_import_keeps_writes_to_the_keys_of_its_last_transaction(
 def test_resumed_import_copies_the_keys_of_a_transaction_that_wrote_nothing(
     single: Cluster, source: redis.Redis, here: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """New strings are written together, and not at all if one of them exists."""
+    """New, small keys are written together, and not at all if one of them exists."""
     source.mset({"a": "1", "b": "2", "taken": "3"})
     here.set("taken", "here")
     with interrupted_transaction(monkeypatch, is_written=True):

@@ -220,7 +220,10 @@ class RdbReader:
 
     def read_string(self) -> bytes:
         first = self.data[self.at]
-        if first & _SPECIAL != _SPECIAL:
+        if first < _LENGTH_14:
+            self.at += 1
+            return self.take(first)
+        if first < _SPECIAL:
             return self.take(self.read_length())
         self.at += 1
         kind = first & 0x3F
@@ -689,7 +692,7 @@ def _read_group(reader: RdbReader, version: int) -> RdbConsumerGroup:
 
 # The reader for each RDB type code. Type 22 is Valkey 9's hash with expiring fields.
 _READERS: Final[dict[int, Callable[[RdbReader], RdbValue]]] = {
-    0: lambda reader: reader.read_string(),
+    0: RdbReader.read_string,
     1: lambda reader: _make_list(reader.read_strings(reader.read_length())),
     2: lambda reader: _make_set(reader.read_strings(reader.read_length())),
     3: _read_sorted_set_v1,
@@ -747,7 +750,7 @@ def write_value(value: RdbValue) -> bytes:
 
 
 # The type codes of the values that are written as a count, followed by their elements.
-_PLAIN_TYPES: Final[dict[type, bytes]] = {
+PLAIN_TYPES: Final[dict[type, bytes]] = {
     bytes: b"\x00",
     ListValue: b"\x01",
     SetValue: b"\x02",
@@ -761,7 +764,7 @@ def write_value_header(kind: type, length: int) -> bytes:
 
     ``kind`` must be the class for a string, list, set, hash or sorted set.
     """
-    return _PLAIN_TYPES[kind] + write_length(length)
+    return PLAIN_TYPES[kind] + write_length(length)
 
 
 def write_scored_member(member: bytes, score: float) -> bytes:
