@@ -465,10 +465,9 @@ def _store_batch(
 
 def _store_together(client: KVStoreClient, packed: Mapping[bytes, bytes], *, replace: bool) -> bool:
     """Store all these keys or none of them, and return which. Raises KVError."""
+    options = ["REPLACE"] if replace else []
     try:
-        return len(packed) > 1 and bool(
-            client.execute(*request_to_set_all(packed, replace=replace))
-        )
+        return len(packed) > 1 and bool(client.execute(*request_to_set_all(packed, *options)))
     except BULK_REFUSALS:
         return False
 

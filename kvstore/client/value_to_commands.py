@@ -42,9 +42,9 @@ def requests_to_set(key: bytes, content: RdbValue, expires_ms: int = 0) -> list[
     return [("RESTORE", key, expires_ms, data, "REPLACE", "ABSTTL"), *others]
 
 
-def request_to_set_all(packed: Mapping[bytes, bytes], *, replace: bool = False) -> Request:
+def request_to_set_all(packed: Mapping[bytes, bytes], *options: str | int) -> Request:
     """Return one request that sets many keys. Each key's value comes from ``pack_value``."""
-    return "MRESTORE", len(packed), *packed, b"".join(packed.values()), *["REPLACE"] * replace
+    return "MRESTORE", len(packed), *packed, b"".join(packed.values()), *options
 
 
 def without_replacing(request: Request) -> Request:

@@ -724,7 +724,7 @@ class ReplyParser(Parser):
         return at
 
     def _parse_short_replies(self, parts: list[bytes], replies: list[Reply]) -> int:
-        """Parse leading short strings, integers and OKs; returns the bytes consumed.
+        """Parse leading short strings and one-line replies; returns the bytes consumed.
 
         Most replies are of these kinds. The general path takes five times as long.
         """
@@ -751,6 +751,9 @@ class ReplyParser(Parser):
                 taken += 1
             elif header[:1] == b":":
                 items.append(int(header[1:]))
+                taken += 1
+            elif header == b"$-1" or (header[:1] in (b"+", b"-") and len(header) < LINE_BYTES_MAX):
+                items.append(_parse_scalar(header[0], header[1:]))
                 taken += 1
             else:
                 break

@@ -115,6 +115,7 @@ def of_keys(usage: str, count: int) -> str:
     usage = usage.replace("key [key ...] id [id ...]", keys + "id " * count)
     usage = usage.replace("numids id [id ...]", "1 id")
     usage = re.sub(r"numfields (field( value)?) \[.*?\]", r"1 \1", usage)
+    usage = usage.replace("version [version ...]", "0 " * count)
     return usage.replace("weight [weight ...]", "weight " * count)
 
 

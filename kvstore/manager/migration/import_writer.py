@@ -169,7 +169,7 @@ class ImportWriter:
 
     def write(self, writes: Mapping[bytes, Write]) -> tuple[list[bytes], dict[bytes, str]]:
         """Return the keys that were written, and why others differ. Raises KVError."""
-        done, problems = self._create_together(writes), dict[bytes, str]()
+        done, problems = self._write_together(writes), dict[bytes, str]()
         writes = {key: writes[key] for key in filterfalse({*done}.__contains__, writes)}
         for attempt in range(1, ATTEMPTS_MAX + 1):
             again = {}
@@ -233,14 +233,16 @@ class ImportWriter:
             )
         return outcomes
 
-    def _create_together(self, writes: Mapping[bytes, Write]) -> list[bytes]:
-        """Write the new, small keys with one command, and return them. If one exists, write none."""
-        packed = {key: data for key, write in writes.items() if (data := _pack_if_new(write))}
+    def _write_together(self, writes: Mapping[bytes, Write]) -> list[bytes]:
+        """Write the small keys with one command, and return them. If one has changed, write none."""
+        packed = {key: data for key, write in writes.items() if (data := _pack_if_simple(write))}
         if len(packed) < 2:
             return []
         rows = {key: writes[key].to_record() for key in packed}
+        versions = [writes[key].last.version for key in packed]
+        options: Sequence[str | int] = ("VERSIONS", *versions) if any(versions) else ()
         try:
-            (version,) = self._execute(rows, [request_to_set_all(packed)])
+            (version,) = self._execute(rows, [request_to_set_all(packed, *options)])
         except BULK_REFUSALS:
             return []
         if not (version and isinstance(version, int)):
@@ -349,10 +351,13 @@ def _is_large(copy: KeyCopy) -> bool:
     return len(copy.dump) > INLINE_DUMP_BYTES_MAX or len(copy.string or b"") > BATCH_BYTES_MAX
 
 
-def _pack_if_new(write: Write) -> bytes:
-    """Return the value for MRESTORE, or b"" unless the key is new here, and small."""
-    copy = write.copy
-    if write.last.version or write.is_stream or copy == NO_KEY or _is_large(copy):
+def _pack_if_simple(write: Write) -> bytes:
+    """Return the value for MRESTORE, or b"" if the key needs a request of its own."""
+    copy, last, is_stream = write
+    if is_stream or last.groups or copy == NO_KEY or _is_large(copy):
+        return b""
+    # A key that may have another version by now would keep all others from being written.
+    if last.version and (last.version == NOT_OURS or last.dump or is_expiring(last.expires_ms)):
         return b""
     try:
         return pack_value(

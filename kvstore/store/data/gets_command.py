@@ -32,7 +32,7 @@ def gets(keys: Keyspace, key: bytes) -> Reply:
 
 
 @commands.read("VERSIONS key [key ...]", "kv-0.15 fast: RO", level=IMPORT_COMMANDS_LEVEL)
-def versions(keys: Keyspace, names: Argv) -> Reply:
+def read_versions(keys: Keyspace, names: Argv) -> list[Reply]:
     """Returns the version of each key, or 0 if it does not exist."""
     keys.report_expired(names)
     return [0 if keys.get(key) is None else keys.version(key) for key in names]

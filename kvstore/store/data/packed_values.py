@@ -22,6 +22,7 @@ from kvstore.protocol.replies import Argv, Reply
 from kvstore.store.data.dump import DUMP_BYTES_MAX
 from kvstore.store.data.engine.command_declaration import CommandGroup
 from kvstore.store.data.engine.keyspace import Keyspace
+from kvstore.store.data.gets_command import read_versions
 from kvstore.store.data.rdb.serialization import (
     PLAIN_TYPES,
     RdbError,
@@ -84,15 +85,23 @@ class MrestoreArguments(NamedTuple):
 
     names: Argv
     packed: bytes
-    replace: bool
+    versions: list[Reply] | None  # those that the keys must have, 0 for missing; None: any
 
 
 def parse_mrestore(argv: Argv) -> MrestoreArguments:
     """Parse the arguments of MRESTORE, but not the packed values. Raises BadRequestError."""
     end = 2 + parse_int(argv[1])
-    if not 2 < end < len(argv) or [*map(bytes.upper, argv[end + 1 :])] not in ([], [b"REPLACE"]):
+    if not 2 < end < len(argv):
         raise syntax_error()
-    return MrestoreArguments(argv[2:end], argv[end], end + 1 < len(argv))
+    names, packed = argv[2:end], argv[end]
+    match argv[end + 1 :]:
+        case []:
+            return MrestoreArguments(names, packed, [0] * len(names))
+        case [option] if option.upper() == b"REPLACE":
+            return MrestoreArguments(names, packed, None)
+        case [option, *versions] if option.upper() == b"VERSIONS" and len(versions) == len(names):
+            return MrestoreArguments(names, packed, [*map(parse_int, versions)])
+    raise syntax_error()
 
 
 def check_mrestore(argv: Argv) -> None:
@@ -105,7 +114,7 @@ def check_mrestore(argv: Argv) -> None:
 
 
 @commands.write(
-    "MRESTORE numkeys key [key ...] packed-values [REPLACE]",
+    "MRESTORE numkeys key [key ...] packed-values [REPLACE|VERSIONS version [version ...]]",
     "kv-0.15 resp: OW update",
     parse_mrestore,
     check=check_mrestore,
@@ -114,11 +123,12 @@ def check_mrestore(argv: Argv) -> None:
     level=IMPORT_COMMANDS_LEVEL,
 )
 def mrestore(keys: Keyspace, arguments: MrestoreArguments) -> Reply:
-    """Sets many small keys, for imports. Returns their version, or 0 if one of them exists and
-    REPLACE is not given. Then it sets none."""
-    names, packed, replace = arguments
-    if not replace and any(value is not None for value in map(keys.get, names)):
+    """Sets many small keys, for imports. Returns their new version. Without REPLACE, it sets none
+    and returns 0 unless all are missing, or have the given versions."""
+    names, packed, versions = arguments
+    if versions is not None and versions != read_versions(keys, names):
         return 0
+    is_replacing = versions is None or any(versions)
     for key, (content, expires_ms) in zip(names, _unpack_values(packed), strict=True):
         expires_at = keys.resolve_expiry(Expiry(expires_ms, True)) if expires_ms else None
         if isinstance(content, bytes):
@@ -127,6 +137,6 @@ def mrestore(keys: Keyspace, arguments: MrestoreArguments) -> Reply:
             keys.put(key, b"", expires_at)  # This only deletes an old key.
         else:
             keys.put(key, import_value(keys, content), expires_at, "restore")
-        if replace:
+        if is_replacing:
             keys.popped.discard(keys.number, key)
     return keys.context.next_revision

@@ -21,6 +21,8 @@ from kvstore.protocol.resp import encode_request
 from kvstore.store.commands import registry
 from kvstore.store.commands.dispatch import validate
 from kvstore.store.data.dump import encode_dump
+from kvstore.store.data.packed_values import pack_value
+from kvstore.store.data.rdb.serialization import ListValue, SetValue
 from kvstore.store.state.entry_payload import IN_DATABASE, Write
 from tests.support.usages import alternatives, closing, of_keys
 
@@ -224,6 +226,11 @@ _ARGUMENTS: Final = {
     "idle-ms": (b"0", b"0", b"1000000000"),
     "ttl": (b"0", b"0", b"100", b"-1", b"1.5"),
     "dump": (*map(encode_dump, (b"5", b"-129", b"hello", b"x" * 100)), b"", b"wrong" * 4),
+    "packed-values": (
+        pack_value(b"5", 0),
+        pack_value(ListValue([b"a", b"b"]), 0),
+        pack_value(SetValue([b"a"]), 1) + pack_value(b"hello", 4102444800000),
+    ),
     "offset": (b"0", b"1", b"7", b"9", b"23", b"100", b"#0", b"#1", b"#3", *_INTEGERS),
 }
 

@@ -501,7 +501,7 @@ def test_resumed_import_keeps_writes_to_the_keys_of_its_last_transaction(
 def test_resumed_import_copies_the_keys_of_a_transaction_that_wrote_nothing(
     single: Cluster, source: redis.Redis, here: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """New, small keys are written together, and not at all if one of them exists."""
+    """Small keys are written together, and not at all if one of them exists."""
     source.mset({"a": "1", "b": "2", "taken": "3"})
     here.set("taken", "here")
     with interrupted_transaction(monkeypatch, is_written=True):

@@ -151,8 +151,8 @@ def test_every_multi_key_read_is_tested_for_not_blocking_writes() -> None:
     reads = (spec for spec in registry.TABLE if "read" in spec.flags)
     names = {s.name for s in reads if s.more_keys or s.first_key != s.last_key}
 
-    # MGET, EXISTS and TOUCH decode no value, and SORT_RO has only one key.
-    assert names - {*_OF_SMALL_VALUES} == {"MGET", "EXISTS", "TOUCH", "SORT_RO"}
+    # MGET, EXISTS, TOUCH and VERSIONS decode no value, and SORT_RO has only one key.
+    assert names - {*_OF_SMALL_VALUES} == {"MGET", "EXISTS", "TOUCH", "VERSIONS", "SORT_RO"}
 
 
 @pytest.mark.slow

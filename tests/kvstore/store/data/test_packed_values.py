@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping
+from typing import cast
 
 import pytest
 from hypothesis import given
@@ -70,6 +71,17 @@ def test_one_existing_key_prevents_all_writes_unless_replace_is_given(store: Key
     assert (write(store, *request(VALUES)), len(store)) == (0, 1)
     assert write(store, *request(VALUES), b"REPLACE")
     assert read_made(store, [b"ZCARD", b"zset"], NOW) == 1
+
+
+def test_keys_are_replaced_only_if_all_have_the_given_versions(store: KeyValueStore) -> None:
+    first = b"%d" % cast(int, write(store, *request({b"a": b"old"})))
+    argv = *request({b"a": b"new", b"b": b"new"}), b"VERSIONS"
+
+    assert write(store, *argv, first, first) == write(store, *argv, b"0", b"0") == 0
+    assert read_made(store, [b"MGET", b"a", b"b"], NOW) == [b"old", None]
+    assert write(store, *argv, first, b"0")
+    assert write(store, *argv, first, b"0") == 0
+    assert read_made(store, [b"MGET", b"a", b"b"], NOW) == [b"new", b"new"]
 
 
 def test_passed_expiry_deletes_the_key_and_leaves_no_blocks(store: KeyValueStore) -> None:
