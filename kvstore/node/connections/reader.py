@@ -92,6 +92,8 @@ class ClientReader:
             # elements that BLPOP and the like have delivered. Both then commit in one Raft round.
             self._batch.step,
             self._service.pop_acks.step,
+            # Start the scripts that the batch has just queued. They hold later writes back.
+            self._service.scripts.step,
             # Work on TLS handshakes only now, because requests of established connections go first.
             self.handshakes.step,
             self.pacers.closes.step,

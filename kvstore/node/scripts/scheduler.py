@@ -37,7 +37,9 @@ rule 3). The script's time limit still applies.
 Rule 9: a transaction with watched keys is the first of its batch. The store can then check those
 keys, on the state that the read version names.
 
-Runs on the thread ``script-scheduler``. ``kvstore/node/scripts/runner.py`` is the worker's side.
+Each batch is a generator, which starts on the event loop. It moves to the thread
+``script-scheduler`` where it yields MAY_BLOCK, or if it takes long: see
+``kvstore/node/scripts/task_runner.py``. ``kvstore/node/scripts/runner.py`` is the worker's side.
 """
 
 from __future__ import annotations
@@ -60,6 +62,7 @@ from kvstore.node.scripts.script_batch import BatchEncoder, Ceilings, ScriptBatc
 from kvstore.node.scripts.script_cache import ScriptCache
 from kvstore.node.scripts.script_request import GATE_TIMEOUT_S, ScriptRequest
 from kvstore.node.scripts.speculative_reads import SpeculativeRun
+from kvstore.node.scripts.task_runner import MAY_BLOCK, QUICK_BYTES_MAX, Task, TaskRunner
 from kvstore.node.scripts.worker_cache_sync import KeysByDatabase, WorkerCacheSync
 from kvstore.node.scripts.worker_process import SCRIPT_S_MAX, ScriptWorker, WorkerDiedError
 from kvstore.node.scripts.worker_protocol import ScriptBatchHeader
@@ -87,7 +90,6 @@ from raft.core.errors import (
 )
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
-from raft.util.fatal import FatalErrorGuard
 
 log = logging.getLogger(__name__)
 
@@ -95,6 +97,11 @@ log = logging.getLogger(__name__)
 # one runs, and because a conflicting write makes the whole batch run again.
 REQUESTS_MAX: Final = 200
 SHORT_SCRIPT_S: Final = 0.5  # how long a script may run while others wait
+
+# The most changed rows that the event loop sends to the worker for one batch.
+_QUICK_ROWS_MAX: Final = 1000
+# The worker's queries that the event loop answers. Each concerns a limited number of rows.
+_QUICK_QUERIES: Final = frozenset((b"ROWS", b"EXISTS", b"BLOCKS", b"SUBSCRIBERS", b"TIME"))
 
 # SCRIPT KILL stops only commands that start with EVAL, and FUNCTION KILL only those with FCALL.
 _KILLABLE_PREFIXES: Final = {"SCRIPT": "EVAL", "FUNCTION": "FCALL"}
@@ -171,9 +178,9 @@ class ScriptScheduler:
         self._next_time_us = next_time_us
         self._redis_version = redis_version
         self._explain_worker_failure = explain_worker_failure
-        # Guards the fields from here to ``_current_step``. Notified when the scheduler's thread has
-        # new work or must stop.
-        self._changed = threading.Condition()
+        self._tasks = TaskRunner(node.loop, self._next_task, self._schedule)
+        self.step = self._tasks.step
+        self._lock = threading.Lock()  # guards the fields from here to ``_current_step``
         self._queue: deque[ScriptRequest] = deque()  # requests that have not run yet
         # Batches that must run again. They go before the requests in ``_queue``.
         self._reruns: deque[Sequence[ScriptRequest]] = deque()
@@ -188,7 +195,7 @@ class ScriptScheduler:
         # While ``_is_busy``: the commands of the running script or transaction, and its seconds so
         # far.
         self._current_step: tuple[Sequence[Argv], float] | None = None
-        # Only the scheduler's thread uses the fields below, except that ``kill`` and ``stop``
+        # Only the running task uses the fields below, except that ``kill`` and ``stop``
         # access ``_worker`` from other threads.
         self._worker: ScriptWorker | None = None
         self._cache_sync = WorkerCacheSync(machine, self.cache)
@@ -206,34 +213,42 @@ class ScriptScheduler:
     # ---- Any thread ----
 
     def submit(self, requests: Sequence[ScriptRequest]) -> None:
-        """Queue script requests. The thread script-scheduler runs them in ``_execute_batch``.
+        """Queue script requests. They run in ``_execute_batch``.
 
         Each request's ``on_done`` is called once, on any thread, and must not block. There is one
         exception: another node sent the request as a direct message, and the replies were committed
         to the log. ``on_done`` is not called then, because that node reads the replies from the
         log.
         """
-        with self._changed:
-            if not self._is_stopping:
-                self._queue += requests
-                if not self._is_committing:
-                    self._changed.notify()
-                return
-        _fail_requests(requests, NoLeaderError("the node is stopping"))
+        with self._lock:
+            self._queue += requests
+        self._schedule()
 
     def submit_speculative(self, speculation: SpeculativeRun) -> None:
         """Queue requests to be tried on this secondary's own state. Any writes are discarded."""
-        with self._changed:
-            if not self._is_stopping:
-                if speculation.tries_count:
-                    # These requests have been tried before, so they are older than the queued ones.
-                    # Put them first.
-                    self._speculations.appendleft(speculation)
-                else:
-                    self._speculations.append(speculation)
-                self._changed.notify()
-                return
-        _fail_requests(speculation.requests, NoLeaderError("the node is stopping"))
+        with self._lock:
+            if speculation.tries_count:
+                # These requests have been tried before, so they are older than the queued ones.
+                # Put them first.
+                self._speculations.appendleft(speculation)
+            else:
+                self._speculations.append(speculation)
+        self._schedule()
+
+    def _schedule(self) -> None:
+        """Have the event loop start the next task, if there is one. Fail them all after ``stop``."""
+        if not (self._queue or self._speculations or self._reruns or self._slow):
+            return
+        if not self._is_stopping:
+            if not self._is_committing:
+                self.step.schedule()
+            return
+        with self._lock:
+            left = [*chain(*self._reruns), *self._slow, *self._queue]
+            left += chain.from_iterable(speculation.requests for speculation in self._speculations)
+            for queue in (self._reruns, self._slow, self._queue, self._speculations):
+                queue.clear()
+        _fail_requests(left, NoLeaderError("the node is stopping"))
 
     @property
     def running_step(self) -> tuple[Sequence[Argv], float] | None:
@@ -241,7 +256,7 @@ class ScriptScheduler:
 
         Return None if no script is running, or if scripts have been running only briefly.
         """
-        with self._changed:
+        with self._lock:
             return self._current_step if self._is_busy else None
 
     @property
@@ -256,7 +271,7 @@ class ScriptScheduler:
         """
         # Hold the lock from the check to the kill. Otherwise the script could finish in between,
         # and an innocent script could be killed.
-        with self._changed:
+        with self._lock:
             commands = self._current_step[0] if self._is_busy and self._current_step else ()
             names = [registry.lookup(argv).name for argv in commands]
             kinds = [
@@ -284,61 +299,46 @@ class ScriptScheduler:
         ``call_server`` returns the encoded reply to a script's INFO or PUBSUB.
         """
         self._call_server, self._admission = call_server, admission
-        threading.Thread(
-            target=self._thread_main, args=(on_fatal,), name="script-scheduler", daemon=True
-        ).start()
+        self._tasks.start("script-scheduler", self._on_stopped, on_fatal)
 
     def stop(self) -> None:
         """Kill the worker. Requests that have not started fail, and are safe to retry."""
-        with self._changed:
-            self._is_stopping = True
-            self._changed.notify()
+        self._is_stopping = True
+        self._tasks.stop()
         if worker := self._worker:
             worker.kill("the node is stopping")
 
-    # ---- Thread script-scheduler ----
+    def _on_stopped(self) -> None:
+        """Clean up after the last task, on the thread ``script-scheduler``."""
+        if self._worker is not None:
+            self._worker.close()
+        self._schedule()
 
-    def _thread_main(self, on_fatal: Callable[[BaseException], None]) -> None:
-        try:
-            with FatalErrorGuard(on_fatal):
-                while task := self._next_task():
-                    if isinstance(task, SpeculativeRun):
-                        self._execute_speculation(task)
-                    else:
-                        self._execute_batch(task)
-        finally:
-            if self._worker is not None:
-                self._worker.close()
+    # ---- Tasks: on the event loop, or on the thread script-scheduler ----
 
-    def _next_task(self) -> Sequence[ScriptRequest] | SpeculativeRun:
-        """Wait for the next requests to run. Returns an empty list when the node stops.
+    def _next_task(self) -> Task[None] | None:
+        """Return the task for the next requests, or None if none may run now."""
+        with self._lock:
+            if self._is_committing:
+                return None
+            if self._speculations:
+                return self._execute_speculation(self._merge_speculative_runs())
+            if self._reruns:
+                return self._execute_batch(self._reruns.popleft())
+            if self._slow:
+                if self._slow_from_s <= self._node.clock.now_s():
+                    return self._execute_batch([self._slow.popleft()])
+                self.step.timer.reschedule(self._slow_from_s)
+            return self._execute_batch(self._take_batch()) if self._queue else None
 
-        A ``SpeculativeRun`` holds requests that a secondary runs itself, hoping that they only
-        read.
-        """
-        with self._changed:
-            while self._is_committing:
-                self._changed.wait()
-            while not self._is_stopping:
-                if self._speculations:
-                    return self._merge_speculative_runs()
-                if self._reruns:
-                    return self._reruns.popleft()
-                pause_s = self._slow_from_s - self._node.clock.now_s() if self._slow else None
-                if pause_s is not None and pause_s <= 0:
-                    return [self._slow.popleft()]
-                if self._queue:
-                    return self._take_batch()
-                self._changed.wait(pause_s)
-            left = [*chain(*self._reruns), *self._slow, *self._queue]
-            left += chain.from_iterable(speculation.requests for speculation in self._speculations)
-            self._queue.clear()
-            self._speculations.clear()
-        _fail_requests(left, NoLeaderError("the node is stopping"))
-        return []
+    def _lock_store(self) -> Task[None]:
+        """Acquire the store lock. If it is busy, leave the event loop to wait for it."""
+        if not self._machine.lock.acquire(blocking=False):
+            yield MAY_BLOCK
+            self._machine.lock.acquire()
 
     def _take_batch(self) -> Sequence[ScriptRequest]:
-        """Dequeue the requests for the next batch (rule 9). The caller holds ``_changed``."""
+        """Dequeue the requests for the next batch (rule 9). The caller holds ``_lock``."""
         queue = self._queue
         requests = [queue.popleft()]
         count_max = 1 if requests[0].runs_alone else self._requests_max
@@ -350,7 +350,7 @@ class ScriptScheduler:
         """Dequeue scripts that wait to run on this secondary, as one ``SpeculativeRun``.
 
         Queued runs are merged as long as the total stays within REQUESTS_MAX requests. The caller
-        holds ``_changed``.
+        holds ``_lock``.
         """
         speculation = self._speculations.popleft()
         while (
@@ -381,9 +381,8 @@ class ScriptScheduler:
             if not request.is_logged or request.name in waiting
         }
         if due:
-            with self._changed:
+            with self._lock:
                 self._reruns.appendleft([*due.values()])
-                self._changed.notify()
 
     def _drop_other_terms(self, requests: Sequence[ScriptRequest]) -> Sequence[ScriptRequest]:
         """Fail the forwarded requests that were meant for an earlier term, and return the others.
@@ -395,7 +394,7 @@ class ScriptScheduler:
         _fail_requests([each for each in requests if each.term not in terms], NoLeaderError())
         return [each for each in requests if each.term in terms]
 
-    def _drop_fenced(self, requests: Sequence[ScriptRequest]) -> Sequence[ScriptRequest]:
+    def _drop_fenced(self, requests: Sequence[ScriptRequest]) -> Task[Sequence[ScriptRequest]]:
         """Fail the requests that their client has since retried, and return the others.
 
         A client that wants exactly-once execution numbers its attempts. Before a retry, it commits
@@ -405,10 +404,13 @@ class ScriptScheduler:
         tagged = [(request, request.first_tag) for request in requests if request.first_tag]
         if not tagged:
             return requests
-        with self._machine.lock:
+        yield from self._lock_store()
+        try:
             store = self._machine.store
             now_ms = max(self._node.cluster_clock.now_ms(), store.last_stamp_ms)
             refusals = {each: store.sessions.batches.refusal(tag, now_ms) for each, tag in tagged}
+        finally:
+            self._machine.lock.release()
         # A client's attempt may have arrived twice, so that ``requests`` has two copies of it. The
         # check above accepts both copies, because neither is in the Raft log yet. Refuse the second
         # copy.
@@ -421,14 +423,15 @@ class ScriptScheduler:
                 request.on_done(refusal, 0)
         return [request for request in requests if refusals.get(request) is None]
 
-    def _execute_batch(self, requests: Sequence[ScriptRequest]) -> None:
-        if not (requests := self._drop_fenced(self._drop_other_terms(requests))):
+    def _execute_batch(self, requests: Sequence[ScriptRequest]) -> Task[None]:
+        requests = yield from self._drop_fenced(self._drop_other_terms(requests))
+        if not requests:
             return
         if refusal := self._machine.store.migrated_error:
             _fail_requests(requests, refusal)
             return
         try:
-            worker = self._ensure_worker()
+            worker = yield from self._ensure_worker()
         except Exception as error:  # noqa: BLE001  # no script may crash the node (rule 6)
             failure = error if isinstance(error, KVError) else internal_error(error)
             _fail_requests(requests, self._explain_worker_failure(failure))
@@ -437,16 +440,17 @@ class ScriptScheduler:
         self._was_preempted = False
         try:
             self.gate.close()
-            batch = self._run_in_worker(worker, requests)
+            batch = yield from self._run_in_worker(worker, requests)
         except RaftError as error:
             _fail_requests(requests, error)
         except WorkerDiedError as error:
-            with self._changed:
+            with self._lock:
                 self._worker, self._is_busy = None, False
             self._handle_worker_death(requests, error)
         except Exception as error:  # noqa: BLE001  # no script may crash the node (rule 6)
+            yield MAY_BLOCK
             worker.close()  # the worker's state is unknown
-            with self._changed:
+            with self._lock:
                 self._worker, self._is_busy = None, False
                 if len(requests) > 1:  # rerun them singly, so that only the culprit fails
                     self._reruns.extendleft([request] for request in reversed(requests))
@@ -459,7 +463,7 @@ class ScriptScheduler:
                 self._slow_from_s = 2 * self._node.clock.now_s() - began_s
             self.gate.open()
 
-    def _execute_speculation(self, speculation: SpeculativeRun) -> None:
+    def _execute_speculation(self, speculation: SpeculativeRun) -> Task[None]:
         """Run script requests on this secondary, hoping that they only read.
 
         The results go to ``SpeculativeRunner._on_run_end``. It answers the requests that only read,
@@ -467,9 +471,9 @@ class ScriptScheduler:
         """
         speculation.batch = None
         try:
-            worker = self._ensure_worker()
+            worker = yield from self._ensure_worker()
             try:
-                batch = speculation.batch = self._run_in_worker(
+                batch = speculation.batch = yield from self._run_in_worker(
                     worker, speculation.requests, speculation
                 )
                 speculation.requests = batch.requests
@@ -495,6 +499,7 @@ class ScriptScheduler:
             if not isinstance(error, KVError):
                 internal_error(error)
             if self._worker is not None:
+                yield MAY_BLOCK
                 self._worker.close()  # the worker's state is unknown
                 self._worker = None
         speculation.on_end(speculation)
@@ -539,7 +544,7 @@ class ScriptScheduler:
         ``fitting_count`` is how many requests did fit. The next batch takes at most that many.
         """
         self._requests_max = fitting_count
-        with self._changed:
+        with self._lock:
             self._queue.extendleft(reversed(requests))
 
     def _refuse_step(self, batch: ScriptBatch, number: int, error: KVError) -> None:
@@ -575,21 +580,23 @@ class ScriptScheduler:
             others = [requests]
         elif self._was_preempted:
             blamed.is_slow = True
-            self._slow.append(blamed)
+            with self._lock:
+                self._slow.append(blamed)
         elif error.never_started:
             _fail_requests(requests, self._explain_worker_failure(error))
             return
         else:
             blamed.fail(step, without_traceback(error))
-        with self._changed:
+        with self._lock:
             self._reruns.extendleft(filter(None, reversed(others)))
 
-    def _ensure_worker(self) -> ScriptWorker:
+    def _ensure_worker(self) -> Task[ScriptWorker]:
         """Return the worker, starting a new one if needed. Raises KVError."""
-        if self._worker is not None and self._worker.is_killed:
-            self._worker.close()
-            self._worker = None
-        if self._worker is None:
+        if self._worker is None or self._worker.is_killed:
+            yield MAY_BLOCK
+            if self._worker is not None:
+                self._worker.close()
+                self._worker = None
             try:
                 self._worker = ScriptWorker(self._redis_version)
             except OSError as error:
@@ -604,16 +611,23 @@ class ScriptScheduler:
         worker: ScriptWorker,
         requests: Sequence[ScriptRequest],
         speculation: SpeculativeRun | None = None,
-    ) -> ScriptBatch:
+    ) -> Task[ScriptBatch]:
+        sent = [argv for request in requests for _, argv in request.commands]
+        if (
+            queued_commands_size_bound(sent) > QUICK_BYTES_MAX
+            or self._cache_sync.count_changed_rows() > _QUICK_ROWS_MAX
+        ):
+            yield MAY_BLOCK
         encoder = BatchEncoder(requests)
         wants_argv = self._observer.wants_argv or any(request.wants_argv for request in requests)
+        batch, forgets_rows, rows = yield from self._start_batch(
+            requests, encoder.keys, speculation.barrier if speculation else None
+        )
+        if batch.replies:  # A watched key has changed.
+            return batch
         if speculation is None:
-            batch, forgets_rows, rows = self._start_batch(requests, encoder.keys)
-            if batch.replies:  # A watched key has changed.
-                return batch
             digit = timestamp_digit_for_term(batch.term)
         else:
-            batch, forgets_rows, rows = self._start_speculative_batch(speculation, encoder.keys)
             digit = ASK_FOR_TIME
             # The primary must see each new script, so that a later EVALSHA works on any node. So
             # this secondary ignores the source code in EVAL, and runs only cached scripts. A new
@@ -645,7 +659,7 @@ class ScriptScheduler:
             log_timestamp_ms=batch.log_timestamp_ms,
             room_bytes=self._find_room_bytes(),
         )
-        worker.run_batch(
+        yield from worker.run_batch(
             batch.read_version.now_ms,
             [header.encode(), *codes.items(), *rows, *commands],
             partial(self._answer_query, batch, is_speculative=speculation is not None),
@@ -657,39 +671,49 @@ class ScriptScheduler:
             batch.record_step_times(self._machine.slow_log)
             batch.check_rewrites(self._machine.store, self._machine.disk.last)
             if any(ceilings) and any(batch.writes):
-                with self._machine.lock:
-                    batch.check_ceilings(self._machine.store.keys, ceilings)
+                yield from self._check_ceilings(batch, ceilings)
         return batch
 
+    def _check_ceilings(self, batch: ScriptBatch, ceilings: Ceilings) -> Task[None]:
+        """Set ``batch.refusal`` if the scripts' writes would make the data too large."""
+        yield from self._lock_store()
+        try:
+            if not batch.may_exceed(self._machine.store.keys, ceilings):
+                return
+        finally:
+            self._machine.lock.release()
+        yield MAY_BLOCK
+        with self._machine.lock:
+            batch.check_ceilings(self._machine.store.keys, ceilings)
+
     def _start_batch(
-        self, requests: Sequence[ScriptRequest], declared_keys: KeysByDatabase
-    ) -> tuple[ScriptBatch, bytes, Sequence[Argv]]:
-        """Start a batch of scripts on the primary, after all earlier entries are applied.
+        self,
+        requests: Sequence[ScriptRequest],
+        declared_keys: KeysByDatabase,
+        barrier: PendingRequest | None,
+    ) -> Task[tuple[ScriptBatch, bytes, Sequence[Argv]]]:
+        """Start a batch of scripts. Returns the same values as ``_start_on_current_state``.
 
-        Return the batch, and the two results of ``WorkerCacheSync.rows_to_send``: what the script
-        worker must drop from its cache, and the data to send to it.
+        The primary passes no ``barrier``, and first waits until all earlier entries are applied.
+
+        A secondary passes its finished read barrier. This raises NoLeaderError if the term has
+        changed since, or if the data has been migrated to another store.
         """
-        term = self._node.wait_until_applied()
-        now_ms = self._node.stamp_ms()
-        with self._machine.lock:
-            return self._start_on_current_state(requests, declared_keys, now_ms, term)
-
-    def _start_speculative_batch(
-        self, speculation: SpeculativeRun, declared_keys: KeysByDatabase
-    ) -> tuple[ScriptBatch, bytes, Sequence[Argv]]:
-        """Start a batch of scripts on a secondary. Returns the same values as ``_start_batch``.
-
-        Raises NoLeaderError if the term has changed since the secondary got its read index from the
-        leader, or if the data has been migrated to another store.
-        """
-        barrier = speculation.barrier
-        now_ms = barrier.cluster_ms or self._node.cluster_clock.now_ms()
-        with self._machine.lock:
-            if self._node.is_outdated(barrier) or self._machine.store.migrated_error:
+        node = self._node
+        if barrier is not None:
+            term, now_ms = barrier.term, barrier.cluster_ms or node.cluster_clock.now_ms()
+        else:
+            if (applied_term := node.get_term_if_applied()) is None:
+                yield MAY_BLOCK
+                applied_term = node.wait_until_applied()
+            term, now_ms = applied_term, node.stamp_ms()
+        yield from self._lock_store()
+        try:
+            if barrier and (node.is_outdated(barrier) or self._machine.store.migrated_error):
                 raise NoLeaderError
-            return self._start_on_current_state(
-                speculation.requests, declared_keys, now_ms, barrier.term
-            )
+            return self._start_on_current_state(requests, declared_keys, now_ms, term)
+        finally:
+            self._machine.lock.release()
 
     def _start_on_current_state(
         self,
@@ -724,19 +748,27 @@ class ScriptScheduler:
 
     def _answer_query(
         self, batch: ScriptBatch, query: Argv, *, is_speculative: bool
-    ) -> Sequence[Argv]:
+    ) -> Task[Sequence[Argv]]:
+        """Answer a query of the worker, on the event loop if that is quick."""
+        if query[0] not in _QUICK_QUERIES:
+            yield MAY_BLOCK
+            return self._answer_slow_query(batch, query, is_speculative=is_speculative)
         if query == [b"TIME"]:
             return [[b"TIME", b"%d" % self._next_time_us()]]
+        yield from self._lock_store()
+        try:
+            return self._answer_from_store(batch, query)
+        finally:
+            self._machine.lock.release()
+
+    def _answer_slow_query(
+        self, batch: ScriptBatch, query: Argv, *, is_speculative: bool
+    ) -> Sequence[Argv]:
+        """Answer a query that may block or take long."""
         if query[0] == b"CALL":
             return [[b"CALL", self._call_server(query[1:])]]
         if query[0] == b"ADMIT":
             return [[b"ADMIT", encode_reply(self._admission.check(query[1:]))]]
-        if query[0] == b"SUBSCRIBERS":
-            with self._machine.lock:
-                count = self._machine.store.subscriptions.count(
-                    SubscriptionKind(query[1]), query[2]
-                )
-            return [[b"SUBSCRIBERS", b"%d" % count]]
         if query[0] == b"PROGRESS":
             batch_s = self._node.clock.now_s() - batch.began_s
             batch.has_reported_deletions |= query[1] == b"DELETIONS"
@@ -754,12 +786,7 @@ class ScriptScheduler:
             # setting ``has_conflict``.
             batch.has_conflict |= is_speculative
         with self._machine.lock:
-            batch.has_conflict |= not self._cache_sync.matches_read_version(batch.read_version)
-            if batch.has_conflict:
-                return [[b"TORN"]]
-            if query[0] == b"PROGRESS":
-                return [[b"PROGRESS"]]
-            answer = self._cache_sync.answer_query(query)
+            answer = self._answer_from_store(batch, query)
         # The worker is about to load all key names, which can take long. A conflicting write could
         # make the script start over. So block other clients' writes without a timeout in the two
         # cases that rule 8 protects: the script has deleted keys, or is calling KEYS.
@@ -768,6 +795,18 @@ class ScriptScheduler:
             batch.spared_s = math.inf
         return answer
 
+    def _answer_from_store(self, batch: ScriptBatch, query: Argv) -> Sequence[Argv]:
+        """Answer a query about the replicated state. The caller holds the store lock."""
+        if query[0] == b"SUBSCRIBERS":
+            count = self._machine.store.subscriptions.count(SubscriptionKind(query[1]), query[2])
+            return [[b"SUBSCRIBERS", b"%d" % count]]
+        batch.has_conflict |= not self._cache_sync.matches_read_version(batch.read_version)
+        if batch.has_conflict:
+            return [[b"TORN"]]
+        if query[0] == b"PROGRESS":
+            return [[b"PROGRESS"]]
+        return self._cache_sync.answer_query(query)
+
     def _on_long_batch(self, worker: ScriptWorker, batch: ScriptBatch, script_s: float) -> None:
         """Keep slow scripts from holding up other clients. Called periodically while scripts run.
 
@@ -775,7 +814,7 @@ class ScriptScheduler:
         scripts are waiting, and runs again later. ``script_s`` is how long the current script has
         run.
         """
-        with self._changed:
+        with self._lock:
             self._is_busy = True
             index, step = locate_step(batch.requests, worker.step)
             self._current_step = batch.requests[index].step_commands(step), script_s
@@ -797,7 +836,7 @@ class ScriptScheduler:
         Raises one of MALFORMED_MESSAGE_ERRORS if the results are invalid, or if the worker was
         killed just as it finished.
         """
-        with self._changed:
+        with self._lock:
             self._is_busy = False
             if worker.is_killed:
                 raise ValueError
@@ -814,7 +853,7 @@ class ScriptScheduler:
 
     def _commit_batch(self, batch: ScriptBatch) -> None:
         """Propose the batch's writes, or fail its requests."""
-        with self._changed:
+        with self._lock:
             self._is_committing = True
         try:
             self._propose(batch)
@@ -829,12 +868,9 @@ class ScriptScheduler:
 
     def _end_commit(self) -> None:
         """Let the next scripts run, now that the previous ones have committed or failed."""
-        with self._changed:
+        with self._lock:
             self._is_committing = False
-            if self._is_stopping or any(
-                (self._queue, self._reruns, self._speculations, self._slow)
-            ):
-                self._changed.notify()
+        self._schedule()
 
     def _propose(self, batch: ScriptBatch) -> None:
         """Propose one log entry with the writes of all scripts in the batch.
@@ -907,7 +943,7 @@ class ScriptScheduler:
             rest[0].fail(last_step, TooLargeError(text))
             rest = rest[1:]
         if rest:
-            with self._changed:
+            with self._lock:
                 self._reruns.appendleft(rest)
         batch.requests, batch.writes = batch.requests[:count], batch.writes[:count]
         batch.replies, batch.broadcasts = batch.replies[:count], batch.broadcasts[:count]

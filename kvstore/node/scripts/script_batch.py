@@ -176,15 +176,17 @@ class ScriptBatch:
         if any(self.writes) and not any(self.have_written()):
             self.writes, self.has_met_expired_keys = [[] for _ in self.writes], True
 
+    def may_exceed(self, keys: Keyspace, ceilings: Ceilings) -> bool:
+        """Whether the scripts' writes need ``check_ceilings``. The caller holds the store lock."""
+        writes = [argv for each in self.writes for _, argv in each]
+        return needs_dry_run(writes, min(filter(None, ceilings)) - keys.data_bytes)
+
     def check_ceilings(self, keys: Keyspace, ceilings: Ceilings) -> None:
         """Dry-run the scripts' writes, and set ``refusal`` if the data would grow too large.
 
         ``ceilings`` has the memory and disk limits. ``refusal`` names the first script, command or
         transaction that exceeds them. The store is not changed. The caller holds the store lock.
         """
-        writes = [argv for each in self.writes for _, argv in each]
-        if not needs_dry_run(writes, min(filter(None, ceilings)) - keys.data_bytes):
-            return
         with DryRun(keys, self.read_version.now_ms) as dry_run:
             for step in self._finished_steps():
                 memory_bytes, disk_bytes = _ceilings_of(step, ceilings)

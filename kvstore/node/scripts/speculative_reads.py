@@ -67,7 +67,7 @@ class SpeculativeRun:
         # The finished read barrier (Raft ReadIndex), which ensures that the scripts read current
         # data.
         self.barrier = barrier
-        # ``SpeculativeRunner._on_run_end``. The scheduler's thread calls it each time it has tried
+        # ``SpeculativeRunner._on_run_end``. The scheduler calls it each time it has tried
         # to run the requests.
         self.on_end = on_end
         self.tries_count = 0
@@ -231,7 +231,7 @@ class SpeculativeRunner:
             self._run(SpeculativeRun((), barrier, self._on_run_end))
         self._finish_barrier()
 
-    # ---- Thread script-scheduler ----
+    # ---- Called by the script scheduler's running task ----
 
     def _on_run_end(self, speculation: SpeculativeRun) -> None:
         """Answer, retry or forward the requests that this secondary has just tried to run."""

@@ -19,7 +19,7 @@ after such a change, the batch aborts immediately and reruns.
 The worker may drop rows without telling the server. That is harmless, because it can fetch them
 again.
 
-Runs on the thread ``script-scheduler``. The worker's side is
+Only the script scheduler's running task calls it. The worker's side is
 ``kvstore/node/scripts/worker_store_cache.py``.
 """
 
@@ -89,6 +89,10 @@ class WorkerCacheSync:
                 self._shas.add(sha)
                 self._scripts_bytes += len(known)
         return forgets, missing
+
+    def count_changed_rows(self) -> int:
+        """Return how many of the worker's rows have changed, and must be sent again."""
+        return 0 if self._rows is None else self._rows.count_changed()
 
     # ---- The caller holds the store lock ----
 
@@ -210,6 +214,10 @@ class SentRows:
             and not self._has_unrecorded_rows
             and not any(tracker.is_invalidated for tracker in trackers)
         )
+
+    def count_changed(self) -> int:
+        """Return how many sent keys and blocks have changed. This needs no lock."""
+        return sum([len(tracker.changed) for tracker in (*self._keys.values(), self._blocks)])
 
     # ---- Rows, in the format of ``kvstore/node/scripts/worker_protocol.py`` ----
 

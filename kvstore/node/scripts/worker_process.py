@@ -25,6 +25,7 @@ from typing import Final
 
 from kvstore.errors import BadRequestError, KVError
 from kvstore.node.scripts.oom_guard import IDLE_WAIT_S, OomGuard, open_oom_guard
+from kvstore.node.scripts.task_runner import MAY_BLOCK, QUICK_BYTES_MAX, Task
 from kvstore.node.scripts.worker_protocol import PipeError, WorkerPipe
 from kvstore.protocol.replies import Argv
 from kvstore.version import VERSION
@@ -80,7 +81,7 @@ class StateConflictError(Exception):
 
 
 class ScriptWorker:
-    """The server's handle to the worker process. Used by one thread, except for ``kill``."""
+    """The server's handle to the worker process. Used by one task, except for ``kill``."""
 
     def __init__(self, redis_version: str) -> None:
         """Start the worker. Raises BadRequestError if ``lupa`` is missing or unusable, or OSError."""
@@ -120,11 +121,11 @@ class ScriptWorker:
         self,
         now_ms: int,
         batch: Sequence[Argv],
-        on_fetch: Callable[[Argv], Sequence[Argv]],
+        on_fetch: Callable[[Argv], Task[Sequence[Argv]]],
         on_results: Callable[[Sequence[Argv]], None],
         on_wait: Callable[[float], None],
         script_s_max: float,
-    ) -> None:
+    ) -> Task[None]:
         """Run a batch of scripts in the worker process.
 
         Each script, command or transaction may use ``script_s_max`` of CPU time. Raises
@@ -139,11 +140,12 @@ class ScriptWorker:
         self._poll_progress()  # discard progress reports left over from earlier scripts
         self._last_started = _NO_STEP
         try:
-            self._pipe.send(now_ms, batch, START_S_MAX)
+            yield from self._send(now_ms, batch)
             while True:
-                message: Sequence[Argv] = ()
-                with suppress(TimeoutError):
-                    _, message = self._pipe.receive(_POLL_S)
+                yield self._pipe.fileno()
+                if self._pipe.read() > QUICK_BYTES_MAX:
+                    yield MAY_BLOCK
+                _, message = self._pipe.take_message()
                 if message and message[0][0] in (b"DONE", b"TORN", b"REFUSED"):
                     # The worker has sent its final message for these scripts.
                     on_results(message)
@@ -152,7 +154,7 @@ class ScriptWorker:
                 # A PROGRESS message can earn the script more time. Handle it before ``on_wait``
                 # below decides whether to kill the script.
                 if message and message[0][0] == b"PROGRESS":
-                    self._pipe.send(now_ms, on_fetch(message[0]), START_S_MAX)
+                    yield from self._send(now_ms, (yield from on_fetch(message[0])))
                     message = ()
                 now_s = time.monotonic()
                 # Check the time limit regularly, even if the worker keeps sending queries.
@@ -177,9 +179,15 @@ class ScriptWorker:
                 if message:
                     # The worker asks for something, such as a key. See
                     # ``ScriptScheduler._answer_query``.
-                    self._pipe.send(now_ms, on_fetch(message[0]), START_S_MAX)
+                    yield from self._send(now_ms, (yield from on_fetch(message[0])))
         except (PipeError, *MALFORMED_MESSAGE_ERRORS) as error:
+            yield MAY_BLOCK
             raise self._close_after_error(error) from None
+
+    def _send(self, now_ms: int, message: Sequence[Argv]) -> Task[None]:
+        if rest := self._pipe.start_send(now_ms, message):
+            yield MAY_BLOCK
+            self._pipe.finish_send(rest, START_S_MAX)
 
     def _cpu_time_s(self) -> float:
         """Return the worker's CPU time on Linux, and monotonic time elsewhere."""

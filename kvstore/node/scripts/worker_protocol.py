@@ -89,7 +89,7 @@ import select
 import socket
 import struct
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -192,72 +192,92 @@ class WorkerPipe:
         self._readable = select.poll()
         self._readable.register(sock, select.POLLIN)
 
-    def send(self, now_ms: int, message: Sequence[Argv], timeout_s: float | None = None) -> None:
-        """Send a message. Raises PipeError, also if it is not read within ``timeout_s``.
+    def fileno(self) -> int:
+        return self._sock.fileno()
 
-        A long message is encoded while it is sent. It may refer to all values of the store, and a
-        copy of them would take the node over its memory limit.
+    # ---- Without blocking ----
+
+    def start_send(self, now_ms: int, message: Sequence[Argv]) -> Iterable[bytes]:
+        """Send as much of a message as is quick. Raises PipeError.
+
+        Return the rest for ``finish_send``, or () if there is none. A long message is encoded only
+        while it is sent. It may refer to all values of the store, and a copy of them would take the
+        node over its memory limit.
         """
         size_bytes = encoded_argvs_bytes(message)
         length = _LENGTH.pack(size_bytes)
-        try:
-            if size_bytes <= _PIECE_BYTES:
-                self._send_all(length + encode_argvs(now_ms, message), timeout_s)
-                return
-            deadline = None if timeout_s is None else RealDeadline(timeout_s)
-            for piece in chain((length,), encode_argvs_in_pieces(now_ms, message, _PIECE_BYTES)):
-                self._send_all(piece, deadline.left_s if deadline else None)
-        except OSError as error:
-            raise PipeError(str(error)) from None
-
-    def _send_all(self, data: bytes, timeout_s: float | None) -> None:
-        # Try a non-blocking send first. Most messages fit in the socket's buffer, and this way the
-        # thread does not release the GIL.
+        if size_bytes > _PIECE_BYTES:
+            return chain((length,), encode_argvs_in_pieces(now_ms, message, _PIECE_BYTES))
+        data = length + encode_argvs(now_ms, message)
         try:
             sent = send_nonblocking(self._sock, data)
         except BlockingIOError:
             sent = 0
-        if sent < len(data):
-            self._sock.settimeout(timeout_s)
-            self._sock.sendall(memoryview(data)[sent:])
+        except OSError as error:
+            raise PipeError(str(error)) from None
+        return (data[sent:],) if sent < len(data) else ()
 
-    def receive(self, timeout_s: float | None = None) -> tuple[int, Sequence[Argv]]:
-        """Return the timestamp and the commands of the next message.
+    def read(self) -> int:
+        """Read what has arrived. Return how many bytes of the next message are here.
 
-        Raises PipeError or TimeoutError. After a timeout, the next call continues with the bytes
-        received so far.
+        Raises PipeError.
+        """
+        try:
+            data = self._reader.receive(self._sock)
+        except BlockingIOError:
+            return len(self._received)
+        except OSError as error:
+            raise PipeError(str(error)) from None
+        if not data:
+            raise PipeError("the other side closed the connection")
+        self._received += data
+        return len(self._received)
+
+    def take_message(self) -> tuple[int, Sequence[Argv]]:
+        """Return the timestamp and the commands of the message that was read. Raises PipeError.
+
+        There are no commands if the message is not complete yet.
         """
         received = self._received
-        deadline = None if timeout_s is None else RealDeadline(timeout_s)
-        while True:
-            if len(received) >= _LENGTH.size:
-                (length,) = _LENGTH.unpack_from(received)
-                end = _LENGTH.size + length
-                if length > self._message_bytes_max:
-                    raise PipeError(f"a message of {length} bytes")
-                if len(received) >= end:
-                    break
-            if not self._readable.poll(None if timeout_s is None else 1000 * timeout_s):
-                raise TimeoutError
-            try:
-                data = self._reader.receive(self._sock)
-            except BlockingIOError:
-                continue
-            except OSError as error:
-                raise PipeError(str(error)) from None
-            if not data:
-                raise PipeError("the other side closed the connection")
-            received += data
-            # Check the deadline here too, because the poll never times out while a message keeps
-            # arriving in small pieces.
-            if deadline and not deadline.left_s:
-                raise TimeoutError
+        if len(received) < _LENGTH.size:
+            return 0, ()
+        (length,) = _LENGTH.unpack_from(received)
+        if length > self._message_bytes_max:
+            raise PipeError(f"a message of {length} bytes")
+        if len(received) < (end := _LENGTH.size + length):
+            return 0, ()
         message = bytes(memoryview(received)[_LENGTH.size : end])
         received.clear()
         try:
             return decode_argvs(message)
         except ValueError as error:
             raise PipeError(str(error)) from None
+
+    # ---- Blocking ----
+
+    def finish_send(self, rest: Iterable[bytes], timeout_s: float | None = None) -> None:
+        """Send what ``start_send`` has left. Raises PipeError, also after ``timeout_s``."""
+        deadline = None if timeout_s is None else RealDeadline(timeout_s)
+        try:
+            for piece in rest:
+                self._sock.settimeout(deadline.left_s if deadline else None)
+                self._sock.sendall(piece)
+        except OSError as error:
+            raise PipeError(str(error)) from None
+
+    def send(self, now_ms: int, message: Sequence[Argv]) -> None:
+        """Send a whole message. Raises PipeError."""
+        if rest := self.start_send(now_ms, message):
+            self.finish_send(rest)
+
+    def receive(self) -> tuple[int, Sequence[Argv]]:
+        """Wait for the next message, and return its timestamp and commands. Raises PipeError."""
+        while True:
+            self._readable.poll()
+            self.read()
+            now_ms, message = self.take_message()
+            if message:
+                return now_ms, message
 
     def close(self) -> None:
         self._sock.close()

@@ -202,6 +202,9 @@ class PromptNode(RaftNode):
     def wait_until_applied(self) -> int:
         return self._core.term
 
+    def get_term_if_applied(self) -> int | None:
+        return self._core.term
+
     def call_when_applied(self, on_done: Callable[[PendingRequest], None]) -> None:
         self._pending(0, on_done).finish()
 

@@ -443,7 +443,7 @@ def test_script_that_escapes_the_lua_sandbox_cannot_write_forbidden_keys(
     process = server.service.scripts._worker
     assert process is not None
     output = [[b"DONE", b"1", b"0"], [b"+OK\r\n"], [b"SET", b"b", b"x"]]
-    monkeypatch.setattr(process._pipe, "receive", lambda _: (0, output))
+    monkeypatch.setattr(process._pipe, "take_message", lambda: (0, output))
 
     with pytest.raises(redis.ResponseError, match="Nothing of it was done"):
         ann.eval("return 1", 0)

@@ -119,7 +119,7 @@ def send_write(client, path, change, before):
     for sent, count in earlier:
         client.send_lines(*sent)
         assert not any(client.file.readline().startswith(b"-") for _ in range(count))
-    before(change, *(["wait_until_applied"] if path == "script" else ["propose", "propose_later"]))
+    before(change, *(["get_term_if_applied"] if path == "script" else ["propose", "propose_later"]))
     client.send_lines(*lines)
 
 

@@ -81,7 +81,7 @@ def race(node, monkeypatch, lines, times=1):
 
         monkeypatch.setattr(node, name, held)
 
-    for name in ("propose_later", "read_later", "wait_until_applied"):
+    for name in ("propose_later", "read_later", "get_term_if_applied"):
         hold(name)
     return left
 

@@ -69,10 +69,11 @@ def hold_next_results(server: TCPServer, action: Callable[[Any, Any], object]) -
 
     For the scheduler, the script still runs during that call, however fast the machine is.
     """
-    scheduler = server.service.scripts
+    scheduler, node = server.service.scripts, server.service.node
+    node.get_term_if_applied = lambda: None  # moves the batch off the loop, so ``action`` may block
 
     def on_results(worker: Any, batch: Any, results: Any) -> None:
-        del scheduler._on_results
+        del scheduler._on_results, node.get_term_if_applied
         action(worker, batch)
         scheduler._on_results(worker, batch, results)
 
@@ -567,7 +568,7 @@ def test_concurrent_writes_wait_for_a_script_that_deletes_many_keys(
     """The script exceeds the gate's timeout and SHORT_SCRIPT_S, but must run only once."""
     scheduler, client = server.service.scripts, connect()
     fill_cache(client)
-    answer_query, batches, others = scheduler._answer_query, set(), []
+    answer_query, batches, others = scheduler._answer_slow_query, set(), []
 
     def answer_slowly(batch: Any, query: Any, **options: bool) -> Any:
         batches.add(batch)
@@ -587,7 +588,7 @@ def test_concurrent_writes_wait_for_a_script_that_deletes_many_keys(
             assert not scheduler._worker.is_killed
         return answer
 
-    monkeypatch.setattr(scheduler, "_answer_query", answer_slowly)
+    monkeypatch.setattr(scheduler, "_answer_slow_query", answer_slowly)
     with ThreadPoolExecutor(2) as threads:
         client.eval(code, 0)
 
@@ -636,7 +637,7 @@ def test_slow_keys_command_in_a_script_keeps_other_writes_waiting(
     scheduler, client = server.service.scripts, connect()
     # With this many keys, the worker fetches all key names at the second call.
     fill_cache(client, 150)
-    answer_query, seen = scheduler._answer_query, {}
+    answer_query, seen = scheduler._answer_slow_query, {}
 
     def answer_slowly(batch: Any, query: Any, **options: bool) -> Any:
         answer = answer_query(batch, query, **options)
@@ -649,7 +650,7 @@ def test_slow_keys_command_in_a_script_keeps_other_writes_waiting(
         clock.skip(1.1 * GATE_TIMEOUT_S)
         return b"+OK\r\n"
 
-    monkeypatch.setattr(scheduler, "_answer_query", answer_slowly)
+    monkeypatch.setattr(scheduler, "_answer_slow_query", answer_slowly)
     monkeypatch.setattr(scheduler, "_call_server", call_server)
     client.eval(f"redis.call({call}) redis.call({call}) redis.call('INFO')", 0)
 
@@ -662,8 +663,8 @@ def test_script_is_not_timed_out_before_its_latest_progress_is_checked(
     """The script must not stop holding back other writes just as it reports its first deletion."""
     scheduler, client = server.service.scripts, connect()
     fill_cache(client, 1)
-    receive, unanswered, checks = WorkerPipe.receive, [], []
-    answer_query = scheduler._answer_query
+    receive, unanswered, checks = WorkerPipe.take_message, [], []
+    answer_query = scheduler._answer_slow_query
 
     def note_report(*args: Any) -> Any:
         now_ms, message = receive(*args)
@@ -676,8 +677,8 @@ def test_script_is_not_timed_out_before_its_latest_progress_is_checked(
 
     client.eval("return 1", 0)
     monkeypatch.setattr(script_process, "_POLL_S", 1e-6)
-    monkeypatch.setattr(WorkerPipe, "receive", note_report)
-    monkeypatch.setattr(scheduler, "_answer_query", answer)
+    monkeypatch.setattr(WorkerPipe, "take_message", note_report)
+    monkeypatch.setattr(scheduler, "_answer_slow_query", answer)
     monkeypatch.setattr(scheduler, "_on_long_batch", lambda *_: checks.append(len(unanswered)))
     client.eval(DELETE_EACH, 0)
 
@@ -690,7 +691,7 @@ def test_script_that_deletes_all_keys_also_deletes_a_concurrently_added_key(
     """The script has read only key names, but a concurrent write must still make it run again."""
     scheduler, client, other = server.service.scripts, connect(), connect()
     fill_cache(client)
-    answer_query, writes = scheduler._answer_query, [{"cache:new": 1, "cache:1": 1}]
+    answer_query, writes = scheduler._answer_slow_query, [{"cache:new": 1, "cache:1": 1}]
 
     def overtake(batch: Any, query: Any, **options: bool) -> Any:
         if query == [b"PROGRESS", b"DELETIONS"] and writes:
@@ -698,7 +699,7 @@ def test_script_that_deletes_all_keys_also_deletes_a_concurrently_added_key(
             other.mset(writes.pop())
         return answer_query(batch, query, **options)
 
-    monkeypatch.setattr(scheduler, "_answer_query", overtake)
+    monkeypatch.setattr(scheduler, "_answer_slow_query", overtake)
 
     assert client.eval("return redis.call('DEL', unpack(redis.call('KEYS', '*')))", 0) == 2001
     assert client.dbsize() == 0
@@ -783,7 +784,7 @@ def test_script_worker_that_sends_malformed_messages_is_killed(
         assert client.eval(INCREMENT, 1, "n") > 0
         process = server.service.scripts._worker
         assert process is not None
-        monkeypatch.setattr(process._pipe, "receive", lambda _, output=message: (0, output))
+        monkeypatch.setattr(process._pipe, "take_message", lambda output=message: (0, output))
 
         with pytest.raises(redis.ResponseError, match=r"crashed Lua\. Nothing of it was done"):
             client.eval(INCREMENT, 1, "n")
@@ -857,8 +858,8 @@ def test_subscriber_notified_by_a_script_can_already_read_what_the_script_wrote(
         changing = threads.submit(connect().eval, change, 1, "a")
         assert listener.get_message(timeout=30)["data"] == b"a"
         assert node.store.keys.get(b"a") == b"1"
-        assert changing.result() == 0
-    assert client.eval("return redis.call('PUBLISH', 'changes', 'alone')", 0) == 0
+        assert changing.result() == 1
+    assert client.eval("return redis.call('PUBLISH', 'changes', 'alone')", 0) == 1
     assert listener.get_message(timeout=30)["data"] == b"alone"
     for refused in (f"{change} .. nil", "redis.call('PUBLISH', 'changes') return 1"):
         with pytest.raises(redis.ResponseError):
@@ -1150,7 +1151,7 @@ def test_script_refused_for_lack_of_a_leader_succeeds_on_retry(
     """The refused attempt never sent the script's code to the worker, so the retry has to."""
     client = connect()
     with monkeypatch.context() as patch:
-        patch.setattr(node, "wait_until_applied", Mock(side_effect=NoLeaderError))
+        patch.setattr(node, "get_term_if_applied", Mock(side_effect=NoLeaderError))
         with pytest.raises(redis.exceptions.BusyLoadingError):
             client.eval(INCREMENT, 1, "n")
 
@@ -1161,7 +1162,7 @@ def test_script_takes_effect_once_if_leadership_is_lost_and_regained(
     connect: Connect, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, earlier_terms = connect(), iter([-1])
-    monkeypatch.setattr(node, "wait_until_applied", lambda: next(earlier_terms, node._core.term))
+    monkeypatch.setattr(node, "get_term_if_applied", lambda: next(earlier_terms, node._core.term))
 
     assert client.eval(INCREMENT, 1, "n") == 1
     assert client.get("n") == b"1"

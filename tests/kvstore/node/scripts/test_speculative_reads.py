@@ -389,7 +389,7 @@ def test_secondary_runs_queued_scripts_in_one_batch(
     monkeypatch.setattr(SpeculativeRunner, "_send_replies", note)
     ends: SimpleQueue[Outcome] = SimpleQueue()
 
-    with server.service.scripts._changed:  # holding this lock keeps any script from starting
+    with server.service.scripts._tasks._lock:  # holding this lock keeps any script from starting
         for number in range(5):
             server.service.speculative_runner.submit(
                 [script_request_of(server, b"return %d" % number, ends)]

@@ -37,7 +37,7 @@ def test_long_message_is_sent_without_a_copy_in_memory(message, tmp_path):
     tracemalloc.start()
     try:
         with closing(WorkerPipe(ours, 0)) as pipe:
-            pipe.send(7, message, 60)
+            pipe.send(7, message)
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

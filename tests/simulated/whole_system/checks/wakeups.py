@@ -71,6 +71,7 @@ def _needs(reader, now_s: float) -> Iterator[tuple]:
     for part, due_s in (
         (reader._batch, _batch_due_s(reader._batch, now_s)),
         (service.blocked_clients, _blocked_due_s(service.blocked_clients, now_s)),
+        (service.scripts, _scripts_due_s(service.scripts, now_s)),
     ):
         if due_s < math.inf:
             yield part, due_s, part.step.timer
@@ -101,6 +102,14 @@ def _batch_due_s(part, now_s: float) -> float:
     queues = (*part._write_queues, *part._read_queues)
     began_s = [queue.in_flight_since_s for queue in queues if queue.requests]
     return min(began_s, default=math.inf) + batch.LATE_S
+
+
+def _scripts_due_s(part, now_s: float) -> float:
+    if part._tasks._task or part._is_committing or part._is_stopping:
+        return math.inf
+    if part._queue or part._reruns or part._speculations:
+        return now_s
+    return part._slow_from_s if part._slow else math.inf
 
 
 def _blocked_due_s(part, now_s: float) -> float:
