@@ -15,7 +15,7 @@ Rule 3: short scripts go first. A script that runs long while others wait is kil
 a batch of its own. Such batches get at most half of the scheduler's time. So endless loops delay
 other clients only briefly, unless an operator has lifted the time limit.
 Rule 4: a script is answered when its batch's entry is applied. A read-only batch needs no entry,
-but must confirm leadership like any read.
+but must confirm leadership like any read (``kvstore/node/scripts/early_barriers.py``).
 Rule 5: a secondary runs scripts too, but discards their writes: see
 ``kvstore/node/scripts/speculative_reads.py``. Such runs need no gate and no entry.
 Rule 6: whatever goes wrong with a script, its client gets an error and the node survives. A script
@@ -49,6 +49,7 @@ import math
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import chain
 from typing import Final, Protocol
@@ -57,6 +58,7 @@ from kvstore.errors import BadRequestError, BusyError, KVError, TooLargeError
 from kvstore.node.access.users import User
 from kvstore.node.persistence.state_machine import StoreMachine
 from kvstore.node.scripts.call_observer import CallReport, ScriptObserver
+from kvstore.node.scripts.early_barriers import EarlyBarrier, ReadPredictor
 from kvstore.node.scripts.forward_encoding import result_commands
 from kvstore.node.scripts.script_batch import BatchEncoder, Ceilings, ScriptBatch, locate_step
 from kvstore.node.scripts.script_cache import ScriptCache
@@ -199,6 +201,7 @@ class ScriptScheduler:
         # access ``_worker`` from other threads.
         self._worker: ScriptWorker | None = None
         self._cache_sync = WorkerCacheSync(machine, self.cache)
+        self._predictor = ReadPredictor()
         # The most script requests in the next batch. It shrinks when a batch can't finish all its
         # requests, and doubles when one can.
         self._requests_max = REQUESTS_MAX
@@ -659,6 +662,10 @@ class ScriptScheduler:
             log_timestamp_ms=batch.log_timestamp_ms,
             room_bytes=self._find_room_bytes(),
         )
+        if speculation is None and self._predictor.expects_only_reads(encoder.scripts):
+            # Raise nothing here: the worker must get the rows that are recorded as sent.
+            with suppress(RaftError):
+                batch.early_barrier = EarlyBarrier(self._node)
         yield from worker.run_batch(
             batch.read_version.now_ms,
             [header.encode(), *codes.items(), *rows, *commands],
@@ -668,6 +675,7 @@ class ScriptScheduler:
             self.script_s_max if speculation is None else SHORT_SCRIPT_S,
         )
         if speculation is None:
+            self._predictor.record(encoder.scripts, has_written=any(batch.writes))
             batch.record_step_times(self._machine.slow_log)
             batch.check_rewrites(self._machine.store, self._machine.disk.last)
             if any(ceilings) and any(batch.writes):
@@ -899,7 +907,10 @@ class ScriptScheduler:
             if writes:
                 commands += writes if request.is_logged else [(NO_ENVELOPE, encode_exec(writes))]
         if not commands:
-            self._node.read_later(on_done, needs_timestamp=batch.has_met_expired_keys)
+            if batch.early_barrier is None or batch.has_met_expired_keys:
+                self._node.read_later(on_done, needs_timestamp=batch.has_met_expired_keys)
+            else:
+                batch.early_barrier.call_when_done(on_done)
             return
         try:
             entry_commands = self._with_evictions(

@@ -16,6 +16,7 @@ from kvstore.node.access.users import NO_PERMISSIONS_USER, User
 from kvstore.node.persistence.disk_budget import Disk
 from kvstore.node.persistence.rewrites import rewrite_error
 from kvstore.node.scripts.call_observer import CallReport, decode_call_report
+from kvstore.node.scripts.early_barriers import EarlyBarrier
 from kvstore.node.scripts.script_cache import sha_of
 from kvstore.node.scripts.script_request import ScriptRequest, scripts_first
 from kvstore.protocol.command import Command
@@ -97,6 +98,7 @@ class ScriptBatch:
         self.read_version = read_version
         self.log_timestamp_ms = 0  # the timestamp of the last log entry when the batch started
         self.term = term  # the Raft term in which the batch started
+        self.early_barrier: EarlyBarrier | None = None  # set if the scripts were expected to read
         self.has_conflict = False  # another write has changed the data while the scripts ran
         # The error for writes that add data, if the node was out of memory or disk space when the
         # batch started.

@@ -1299,3 +1299,48 @@ def test_script_reads_a_large_value_intact(connect: Connect) -> None:
 
     script = "return {redis.call('GET', KEYS[1]), redis.call('MGET', KEYS[1])}"
     assert client.eval(script, 1, "k") == [value, [value]]
+
+
+def test_leadership_is_confirmed_during_a_script_that_only_read_the_last_time(
+    connect: Connect, node: PromptNode, server: TCPServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, read_later = connect(), Mock(wraps=node.read_later)
+    monkeypatch.setattr(node, "read_later", read_later)
+    code = "if ARGV[1] == 'write' then redis.call('SET', 'k', 1) end"
+
+    def count_barriers(action: str) -> tuple[int, int]:
+        """Return how many barriers began before the script's results came, and how many in all."""
+        early: list[int] = []
+        read_later.reset_mock()
+        hold_next_results(server, lambda *_: early.append(read_later.call_count))
+        client.eval(code, 0, action)
+        return early[0], read_later.call_count
+
+    counts = [*map(count_barriers, ["read", "read", "write", "write", "read"])]
+
+    assert counts == [(0, 1), (1, 1), (1, 1), (0, 0), (0, 1)]
+
+
+@pytest.mark.parametrize("is_confirmed", [True, False])
+def test_reading_script_is_answered_only_after_its_early_barrier(
+    connect: Connect,
+    node: PromptNode,
+    server: TCPServer,
+    monkeypatch: pytest.MonkeyPatch,
+    is_confirmed: bool,
+) -> None:
+    client, read_later, callbacks = connect(), node.read_later, []
+    assert client.eval("return 1", 0) == 1
+    monkeypatch.setattr(node, "read_later", callbacks.append)
+    with ThreadPoolExecutor(1) as threads:
+        reading = threads.submit(client.eval, "return 1", 0)
+        eventually(lambda: callbacks and server.service.scripts._is_committing, "it has run")
+        assert not reading.done()
+        node.read_errors += [] if is_confirmed else [NoLeaderError()]
+        monkeypatch.setattr(node, "read_later", Mock(side_effect=NoLeaderError))
+        read_later(*callbacks)
+
+        if is_confirmed:
+            assert reading.result() == 1
+        else:
+            assert isinstance(reading.exception(), redis.exceptions.BusyLoadingError)
