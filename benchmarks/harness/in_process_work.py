@@ -173,7 +173,7 @@ def _script_batch(loops: int, *, is_first: bool = False) -> list[Argv]:
     if PROGRAM.level >= 9:
         head += [b"0", b"0"] if PROGRAM.level >= 10 else [b""]  # no memory limit
     if PROGRAM.level >= 12:
-        head += [b"%d" % NOW_MS, b"%d" % sys.maxsize]
+        head += [b"%d" % NOW_MS]
     request = [b"2", b"1", b"~* &* +@all", b"1", b"0"]
     command = [b"EVALSHA", sha, b"3", b"job:1", b"delayed", b"events", b"%d" % loops]
     return [head, *scripts, request, command]

@@ -225,7 +225,6 @@ class ScriptRunner:
         self._limit_error = ""
         # The error message if a command has tried to create too much data. Otherwise "".
         self._growth_error = ""
-        self._room_bytes = 0  # the largest writes of a step for which the node has memory
         # Whether the running script, or any script in the running transaction, has the flag
         # ``allow-oom``.
         self._allows_oom = False
@@ -265,7 +264,7 @@ class ScriptRunner:
             self._state.discard_changes(rows)
         self._state.load_rows(rows)
         self._state.limit_growth(header.growth_bytes_max or None)
-        self._growth_error, self._room_bytes = "", header.room_bytes
+        self._growth_error = ""
         ends: list[bytes] = []
         results: list[Argv] = [()]  # the header is filled in last
         first = 0  # how many scripts, commands and transactions precede this request
@@ -330,7 +329,8 @@ class ScriptRunner:
                     raise StepRefusedError(first + len(reports), error_text(error))
                 if writes_bytes > SMALL_REQUEST_BYTES:
                     arguments_count = sum(map(len, self._writes[written:]))
-                    room_bytes = compute_room_bytes(self._room_bytes, arguments_count)
+                    ((_, room),) = self._query_server([[b"ROOM"]])
+                    room_bytes = compute_room_bytes(int(room), arguments_count)
                     if writes_bytes > room_bytes:
                         refusal = request_memory_error("a script's writes", room_bytes)
                         raise StepRefusedError(first + len(reports), error_text(refusal))

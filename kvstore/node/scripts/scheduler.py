@@ -394,8 +394,10 @@ class ScriptScheduler:
         and may send them again. Running the old copy too would execute a request twice.
         """
         terms = 0, self._node.term
-        _fail_requests([each for each in requests if each.term not in terms], NoLeaderError())
-        return [each for each in requests if each.term in terms]
+        if outdated := [each for each in requests if each.term not in terms]:
+            _fail_requests(outdated, NoLeaderError())
+            return [each for each in requests if each.term in terms]
+        return requests
 
     def _drop_fenced(self, requests: Sequence[ScriptRequest]) -> Task[Sequence[ScriptRequest]]:
         """Fail the requests that their client has since retried, and return the others.
@@ -660,7 +662,6 @@ class ScriptScheduler:
             growth_bytes_max=ceilings.consumer_memory_bytes,
             needs_admission=self._admission.is_needed(),
             log_timestamp_ms=batch.log_timestamp_ms,
-            room_bytes=self._find_room_bytes(),
         )
         if speculation is None and self._predictor.expects_only_reads(encoder.scripts):
             # Raise nothing here: the worker must get the rows that are recorded as sent.
@@ -775,6 +776,8 @@ class ScriptScheduler:
         """Answer a query that may block or take long."""
         if query[0] == b"CALL":
             return [[b"CALL", self._call_server(query[1:])]]
+        if query == [b"ROOM"]:
+            return [[b"ROOM", b"%d" % self._find_room_bytes()]]
         if query[0] == b"ADMIT":
             return [[b"ADMIT", encode_reply(self._admission.check(query[1:]))]]
         if query[0] == b"PROGRESS":

@@ -53,6 +53,8 @@ While the batch runs, the worker may send these queries:
         Has the server execute INFO or PUBSUB. The answer is CALL reply, in RESP.
     SUBSCRIBERS kind channel
         Asks for the reply to PUBLISH or SPUBLISH. The answer is SUBSCRIBERS count.
+    ROOM
+        Asks for the largest writes of a step that the node has memory for. The answer is ROOM bytes.
     ADMIT command
         Has the server check a script's call. The answer is ADMIT and an error or a null, in RESP.
 
@@ -88,7 +90,6 @@ from __future__ import annotations
 import select
 import socket
 import struct
-import sys
 from collections.abc import Iterable, Sequence
 from itertools import chain
 from typing import Final, NamedTuple
@@ -131,7 +132,6 @@ class ScriptBatchHeader(NamedTuple):
     growth_bytes_max: int  # the most data that the batch may create; 0 means no limit
     needs_admission: bool = False  # whether the worker must send ADMIT before each call
     log_timestamp_ms: int = 0  # the timestamp of the last log entry
-    room_bytes: int = sys.maxsize  # the largest writes of a step for which the node has memory
 
     def encode(self) -> Argv:
         return [
@@ -150,7 +150,6 @@ class ScriptBatchHeader(NamedTuple):
             b"%d" % self.growth_bytes_max,
             b"%d" % self.needs_admission,
             b"%d" % self.log_timestamp_ms,
-            b"%d" % self.room_bytes,
         ]
 
     @classmethod
@@ -171,7 +170,6 @@ class ScriptBatchHeader(NamedTuple):
             growth_bytes_max=int(argv[12]),
             needs_admission=argv[13] != b"0",
             log_timestamp_ms=int(argv[14]),
-            room_bytes=int(argv[15]),
         )
 
 
