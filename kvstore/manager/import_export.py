@@ -34,7 +34,7 @@ from kvstore.manager import acl_users, backups
 from kvstore.manager.migration import redis_import
 from kvstore.node.access.acl_file import is_acl_file
 from kvstore.node.persistence.snapshots import load_state_from_db_file
-from kvstore.protocol.json_values import read_json
+from kvstore.protocol.json_values import check_json
 from kvstore.settings.address import Address
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.settings.redis_directives import is_redis_conf
@@ -133,7 +133,7 @@ def _parse_single_line_json(value: bytes) -> str | None:
         return None
     try:
         text = value.decode()
-        return text if isinstance(read_json(text), dict | list) else None
+        return text if isinstance(check_json(text), dict | list) else None
     except ValueError:
         return None
 

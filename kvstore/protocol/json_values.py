@@ -16,9 +16,9 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Collection
+import sys
 from operator import add
-from typing import Final, SupportsFloat
+from typing import Any, Final, SupportsFloat
 
 from raft.util.json_input import DEPTH_MAX, parse_json
 
@@ -122,14 +122,26 @@ def _encode_unless_json(text: str) -> bytes | None:
     return None
 
 
-def read_json(text: str) -> object:
-    """Parse ``text`` as strict JSON, or raise ValueError.
+def check_json(text: str) -> object:
+    """Raise ValueError unless ``text`` is strict JSON, for callers that show ``text`` itself.
 
     NaN is refused. So is a text that is just a number in an unusual spelling, such as ``1e3``. An
-    object may have the same key twice, although the result keeps only one of the values. Nothing is
-    lost by that, because callers show ``text`` itself.
+    object may have the same key twice. The result has the value's type and keys, but its floats may
+    be None.
     """
-    return _parse_strict(text, _JSON)
+    if len(text) < _LONG_DOCUMENT_CHARS_MIN or text[0] not in "[{":
+        return _parse_strict(text, _JSON)
+    # Converting floats takes most of the parser's time, so collect their spellings instead. Only a
+    # very long one, or one with a positive exponent, can be beyond a float.
+    floats: list[str] = []
+    found = _parse(
+        text, json.JSONDecoder(parse_float=floats.append, parse_constant=_reject_constant)
+    )
+    has_exponent = "e" in "".join(floats).lower().replace("e-", "")
+    is_long = max(map(len, floats), default=0) > sys.float_info.max_10_exp
+    if (has_exponent or is_long) and any(map(math.isinf, map(float, floats))):
+        raise ValueError("a number is beyond a float")
+    return found
 
 
 def _parse_strict(text: str, decoder: json.JSONDecoder) -> object:
@@ -149,6 +161,7 @@ def _parse(text: str, decoder: json.JSONDecoder) -> object:
     return parse_json(text, decoder)
 
 
+_LONG_DOCUMENT_CHARS_MIN: Final = 1024  # for a shorter text, a decoder of its own does not pay
 _LITERALS: Final = ("true", "false", "null")
 _DECIMAL: Final = re.compile(r"-?(?:0|[1-9][0-9]*)\.[0-9]+")
 _SPELLING: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?")
@@ -159,25 +172,22 @@ _START = re.compile(r'[ \t\n\r]*+(?:[{\["0-9-]|true|false|null)')
 
 def _has_float_with_source_text(value: object) -> bool:
     """Whether ``value`` contains a FloatWithSourceText. Raises ValueError if nested too deep."""
-    found = type(value) is FloatWithSourceText
-    # A stack with the values still to visit at each depth. The search is depth-first, so a list
-    # that contains itself reaches the depth limit quickly.
-    levels = [[value]]
-    while levels:
-        if not levels[-1]:
-            levels.pop()
-        elif children := _children(levels[-1].pop()):
-            if len(levels) > DEPTH_MAX:
-                raise ValueError(f"nested more than {DEPTH_MAX} deep")
-            found = found or FloatWithSourceText in map(type, children)
-            levels.append([child for child in children if isinstance(child, dict | list | tuple)])
-    return found
-
-
-def _children(value: object) -> Collection[object]:
-    if isinstance(value, dict):
-        return value.values()
-    return value if isinstance(value, list | tuple) else ()
+    found, level = False, [value]
+    # The search is breadth-first, so that the types of a whole level can be collected in C.
+    for _ in range(DEPTH_MAX + 1):
+        types = set(map(type, level))
+        found = found or FloatWithSourceText in types
+        nesting = {each for each in types if issubclass(each, (dict, list, tuple))}
+        if not nesting:
+            return found
+        # Take each object once, or a list that contains itself twice would double every level.
+        containers: dict[int, Any] = {id(each): each for each in level if type(each) in nesting}
+        level = []
+        for each in containers.values():
+            level += each.values() if isinstance(each, dict) else each
+        if not level:
+            return found
+    raise ValueError(f"nested more than {DEPTH_MAX} deep")
 
 
 def _parse_finite_float(text: str) -> float:

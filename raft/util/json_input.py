@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import json
 import re
+from array import array
+from itertools import accumulate
 from typing import Any, Final
 
 DEPTH_MAX: Final = 256
@@ -38,15 +40,26 @@ def _is_too_deep(text: str, depth_max: int) -> bool:
     """
     if text.count("[") + text.count("{") <= depth_max:
         return False
-    depth = 0
-    for token in _TOKEN.finditer(text):
-        depth += _STEPS.get(token[0], 0)
-        if depth > depth_max:
-            return True
-    return False
+    # Removing the empty ones is slow, and matters only for a text that is near the limit.
+    return _measure_depth(text) > depth_max and _measure_depth(_EMPTY.sub("", text)) > depth_max
 
 
-# Matches strings, empty arrays, empty objects, and single brackets. An unterminated string matches
-# to the end of the text, so that no byte is scanned more than twice.
-_TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*+"?|\[[ \t\n\r]*+\]|\{[ \t\n\r]*+\}|[\[\]{}]', re.DOTALL)
-_STEPS: Final = {"[": 1, "{": 1, "]": -1, "}": -1}
+def _measure_depth(text: str) -> int:
+    """Return the most brackets that are open at once, outside of strings.
+
+    Each step is one pass in C, because a Python loop over the tokens takes longer than the parser.
+    After a syntax error the count may be wrong, but the parser stops there.
+    """
+    data = text.encode("utf-8", "surrogatepass")
+    if b"\\" in data:
+        data = data.replace(b"\\\\", b"").replace(b'\\"', b"")
+    # Keep only quotes and brackets. Most strings are then empty, and can be dropped at once.
+    marks = data.translate(_STEPS, _OTHER_BYTES).replace(b'""', b"")
+    steps = b"".join(marks.split(b'"')[::2])
+    return max(accumulate(array("b", steps)), default=0)
+
+
+_EMPTY: Final = re.compile(r"\[[ \t\n\r]*+\]|\{[ \t\n\r]*+\}")
+# Turns an opening bracket into the signed byte 1, and a closing bracket into -1.
+_STEPS: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+_OTHER_BYTES: Final = bytes(byte for byte in range(256) if byte not in b'"[]{}')

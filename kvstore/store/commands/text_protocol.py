@@ -37,7 +37,7 @@ from kvstore.errors import (
     WitnessError,
 )
 from kvstore.protocol.inline import LINE_BYTES_MAX, reject_http_request, skip_blanks, unescape
-from kvstore.protocol.json_values import read_json
+from kvstore.protocol.json_values import check_json
 from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import (
@@ -340,7 +340,7 @@ def _bytes_to_json(value: bytes, *, reads_json: bool) -> str:
 
 def _is_embeddable_json(text: str) -> bool:
     try:
-        found = read_json(text)
+        found = check_json(text)
     except ValueError:
         return False
     return not (isinstance(found, dict) and found.keys() == {"base64"})

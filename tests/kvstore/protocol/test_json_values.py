@@ -6,13 +6,19 @@ import copy
 import json
 import math
 import statistics
+from contextlib import nullcontext
 from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.protocol.json_values import FloatWithSourceText, json_or_text, text_or_json_bytes
+from kvstore.protocol.json_values import (
+    FloatWithSourceText,
+    check_json,
+    json_or_text,
+    text_or_json_bytes,
+)
 from tests.kvstore.store.commands.test_request_parser import is_linear
 
 JSON_VALUES = st.recursive(
@@ -211,3 +217,26 @@ def test_value_that_json_cannot_represent_is_refused() -> None:
             text_or_json_bytes(value)
     with pytest.raises(TypeError):
         text_or_json_bytes({1, 2})
+
+
+@pytest.mark.parametrize("padding", [0, 2000])
+@pytest.mark.parametrize(
+    ("number", "is_json"),
+    [
+        *((each, True) for each in ("1.5", "1e-999", "1E+308", "9" * 308 + ".5", "9" * 400)),
+        *(
+            (each, False)
+            for each in ("1e309", "-1E+999", "9" * 309 + ".5", "9" * 400 + "e-1", "NaN")
+        ),
+    ],
+    ids=lambda each: str(each)[-8:],
+)
+def test_short_and_long_documents_are_checked_alike(
+    padding: int, number: str, *, is_json: bool
+) -> None:
+    text = f'{{"a": [1e-5, {number}]{" " * padding}}}'
+
+    with nullcontext() if is_json else pytest.raises(ValueError):
+        found = check_json(text)
+        assert isinstance(found, dict)
+        assert [*found] == ["a"]
