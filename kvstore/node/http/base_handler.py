@@ -11,10 +11,12 @@ browser shows it. Three things ensure that:
   ``Host`` header that is an IP address, ``localhost``, or the node's ``--advertise-host``.
 - A command must have a content type that no HTML form can send, and the browser must not have
   marked it as cross-site.
-- Each connection closes after its first response, because a form's body could be crafted to look
-  like a second request.
+- A connection stays open only after a command that was executed, whose body has therefore been read
+  to its end. An unread body, such as a form's, could be crafted to look like a second request.
 
-Each request has its own thread. The routes are in ``kvstore/node/http/server.py``.
+Rule 3: the requests of a connection share no state. Each logs in anew, and gets a new ``Client``.
+
+Each connection has its own thread. The routes are in ``kvstore/node/http/server.py``.
 """
 
 from __future__ import annotations
@@ -27,14 +29,16 @@ from contextlib import contextmanager, suppress
 from functools import cached_property
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
+from io import BufferedReader
 from ipaddress import ip_address
-from typing import Final, Protocol
+from typing import Final, Protocol, cast
 
 from kvstore.errors import AccessError
 from kvstore.node.access.access_control import is_loopback
 from kvstore.node.client_state.client import Client
 from kvstore.node.connections.connection import RECEIVE_BYTES
 from kvstore.node.connections.connection_limit import TOO_MANY_CLIENTS, ConnectionSlot
+from kvstore.node.http.request_head import read_request_head
 from kvstore.node.server_commands import witness_commands
 from kvstore.node.service.service import Service
 from kvstore.settings.config import Settings
@@ -45,6 +49,20 @@ log = logging.getLogger(__name__)
 
 # After a response, wait this long for the client to read it and close the connection.
 READ_S: Final = 1.0
+# The timeout of each read and write during a request.
+IO_TIMEOUT_S: Final = 15.0
+# How long an open connection may wait for its next request. Many load balancers close theirs after
+# 60 s. If the node closed first, a request could cross with the close, and fail.
+KEEP_ALIVE_S: Final = 75
+_KEEP_ALIVE_HEADERS: Final = ("Connection: keep-alive", f"Keep-Alive: timeout={KEEP_ALIVE_S}")
+# These restrict what a browser lets a page do. Because of "nosniff", only HTML can be a page.
+_PAGE_HEADERS: Final = (
+    "X-Frame-Options: DENY",
+    "Referrer-Policy: no-referrer",
+    "Content-Security-Policy: default-src 'none'; style-src 'unsafe-inline'; "
+    "script-src 'unsafe-inline'; connect-src 'self'; img-src data:; frame-ancestors 'none'; "
+    "form-action 'none'",
+)
 
 
 class HttpError(Exception):
@@ -64,20 +82,52 @@ class Server(Protocol):
 
     def add_client(self, client: Client, slot: ConnectionSlot) -> bool: ...
 
+    def reserve_keep_alive(self, slot: ConnectionSlot) -> bool: ...
+
 
 class BaseHttpHandler(BaseHTTPRequestHandler):
     """The base of the HTTP handler: authentication, authorization and responses."""
 
-    protocol_version = "HTTP/1.0"  # one request for each connection
+    protocol_version = "HTTP/1.1"
     server_version = "kv"
     sys_version = ""
     server: Server  # type: ignore[assignment]
+    raw_requestline: bytes
 
     def __init__(
         self, slot: ConnectionSlot, sock: socket.socket, client_address: object, server: Server
     ) -> None:
         self.slot = slot
         super().__init__(sock, client_address, server)  # type: ignore[arg-type]
+
+    # ---- The connection ----
+
+    def parse_request(self) -> bool:
+        """Read the headers. The connection will close, unless a route calls ``offer_keep_alive``."""
+        self.close_connection = True
+        self.requestline = self.raw_requestline.decode("latin-1").rstrip()
+        try:
+            self.head = read_request_head(self.requestline, self.rfile)
+        except ValueError as error:
+            self.command = ""
+            self.refuse(HttpError(HTTPStatus.BAD_REQUEST, str(error)))
+            return False
+        self.command, self.path, self.request_version, _ = self.head
+        return True
+
+    def offer_keep_alive(self) -> None:
+        """Keep the connection open after the response, if the client and the limits allow it.
+
+        The caller must have read the whole body, and must not have sent the headers yet.
+        """
+        if self.head.allows_keep_alive and self.server.reserve_keep_alive(self.slot):
+            self.close_connection = False
+
+    def await_next_request(self) -> None:
+        """Wait until the client sends more or closes. Raises OSError, such as TimeoutError."""
+        self.connection.settimeout(KEEP_ALIVE_S)
+        cast("BufferedReader", self.rfile).peek(1)
+        self.connection.settimeout(IO_TIMEOUT_S)
 
     # ---- Authentication ----
 
@@ -122,7 +172,7 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
         return client
 
     def _basic_credentials(self) -> tuple[bytes, bytes] | None:
-        kind, _, text = self.headers.get("Authorization", "").partition(" ")
+        kind, _, text = self.head.headers.get("authorization", "").partition(" ")
         if kind.lower() != "basic":
             return None
         try:
@@ -132,7 +182,8 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
         return user or b"default", password
 
     def _is_host_header_ip_or_local(self) -> bool:
-        name = self.headers.get("Host", "").rpartition(":")[0] or self.headers.get("Host", "")
+        host = self.head.headers.get("host", "")
+        name = host.rpartition(":")[0] or host
         if name in ("localhost", self.server.settings.advertise_host):
             return True
         try:
@@ -147,11 +198,11 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
         ``Sec-Fetch-Site`` is preferred, because comparing ``Origin`` with ``Host`` fails if a proxy
         has changed ``Host``. But only newer browsers send that header, and not to every address.
         """
-        site = self.headers.get("Sec-Fetch-Site")
+        site = self.head.headers.get("sec-fetch-site")
         if site is not None:
             return site not in ("same-origin", "none")
-        origin = self.headers.get("Origin")
-        return origin is not None and origin.partition("://")[2] != self.headers.get("Host")
+        origin = self.head.headers.get("origin")
+        return origin is not None and origin.partition("://")[2] != self.head.headers.get("host")
 
     def authorize(self, *args: bytes, is_probe: bool = False) -> Client:
         """Authenticate the request, check that its user may run ``args``, and return the Client.
@@ -208,8 +259,6 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
         if not self.server.add_client(client, self.slot):
             raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, TOO_MANY_CLIENTS)
         try:
-            service.statistics.connections_count += 1
-            client.socket.configure(service.settings.dead_peer_timeout_s)
             service.access.on_users_changed([client])  # the ACL may have changed since the login
             yield
         finally:
@@ -226,28 +275,39 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
         if self.command != "HEAD":
             self.wfile.write(data)
 
-    def send_head(self, status: HTTPStatus, size_bytes: int | None, content_type: str) -> None:
-        """Send the status line and the headers.
+    def refuse(self, error: HttpError) -> None:
+        """Send an error as the connection's last response."""
+        self.send(error.status, f"{error}\n")
+        # Wait for the client to close. If a part of its request is still unread, closing now would
+        # reset the connection, and the client could lose the response.
+        self.linger(READ_S)
 
-        If ``size_bytes`` is None, no Content-Length is sent, and the body ends when the connection
+    def send_head(self, status: HTTPStatus, size_bytes: int | None, content_type: str) -> None:
+        """Send the status line and the headers. The arguments are those of ``format_head``."""
+        self.wfile.write(self.format_head(status, size_bytes, content_type))
+
+    def format_head(self, status: HTTPStatus, size_bytes: int | None, content_type: str) -> bytes:
+        """Return the status line and the headers.
+
+        If ``size_bytes`` is None, there is no Content-Length, and the body ends when the connection
         closes.
         """
-        self.send_response(status)
-        if status == HTTPStatus.UNAUTHORIZED:
-            self.send_header("WWW-Authenticate", 'Basic realm="kv", charset="UTF-8"')
-        self.send_header("Content-Type", content_type)
+        self.log_request(status)
+        lines = [
+            f"HTTP/1.1 {status:d} {status.phrase}",
+            f"Date: {self.date_time_string()}",
+            f"Content-Type: {content_type}",
+            "Cache-Control: no-store",
+            "X-Content-Type-Options: nosniff",
+        ]
         if size_bytes is not None:
-            self.send_header("Content-Length", str(size_bytes))
-        self.send_header("Cache-Control", "no-store")
-        self.send_header("X-Content-Type-Options", "nosniff")
-        self.send_header("X-Frame-Options", "DENY")
-        self.send_header("Referrer-Policy", "no-referrer")
-        self.send_header(
-            "Content-Security-Policy",
-            "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; "
-            "connect-src 'self'; img-src data:; frame-ancestors 'none'; form-action 'none'",
-        )
-        self.end_headers()
+            lines.append(f"Content-Length: {size_bytes}")
+        if status == HTTPStatus.UNAUTHORIZED:
+            lines.append('WWW-Authenticate: Basic realm="kv", charset="UTF-8"')
+        if content_type.startswith("text/html"):
+            lines += _PAGE_HEADERS
+        lines += ("Connection: close",) if self.close_connection else _KEEP_ALIVE_HEADERS
+        return "\r\n".join([*lines, "", ""]).encode()
 
     def linger(self, within_s: float) -> bool:
         """Shut down the sending side, and wait up to ``within_s`` for the client to close.

@@ -24,7 +24,7 @@ STREAM_HEADERS: Final = (
 
 
 def handle(request: BaseHttpHandler, query: str) -> None:
-    last_id = request.headers.get("Last-Event-ID", "")
+    last_id = request.head.headers.get("last-event-id", "")
     try:
         client = request.authorize(b"FOLLOW", b"*")
         patterns, since = _parse_query(client, query, last_id)

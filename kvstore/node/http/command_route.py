@@ -2,7 +2,7 @@
 
 ``/command?database=3`` runs it in that database, for users who may run SELECT.
 
-Rule 1: until it has read the response, the caller is an ordinary client. CLIENT LIST and CLIENT
+Rule 1: until its next request or its close, the caller is an ordinary client. CLIENT LIST and CLIENT
 KILL see it. Its connection counts toward --max-clients instead of the HTTP port's own limit, so
 health checks can still connect. A node that has reached --max-clients still runs administration
 commands such as CONFIG, and does not count their callers
@@ -15,7 +15,8 @@ Rule 3: an executed command always gets its response, however long. The response
 JSON piece by piece while it is sent.
 
 Rule 4: if the client of a blocking pop disconnects before the response has reached its host, the
-popped element is put back (``kvstore/node/feeds/blocking/pop_acks.py``).
+popped element is put back (``kvstore/node/feeds/blocking/pop_acks.py``). A response with such an
+element closes the connection, because the way in which it ends shows whether the element arrived.
 
 Arguments can hold any bytes. In JSON, a byte that is not valid UTF-8 is written as a lone surrogate
 (PEP 383).
@@ -57,6 +58,9 @@ def handle(request: BaseHttpHandler, query: str) -> None:
     if client.user is None:
         text = str(request.service.access.unauthenticated_error())
         raise HttpError(HTTPStatus.UNAUTHORIZED, text)
+    # A stopping node accepts no connections, but a request may come on one that is open.
+    if client.service.is_stopping:
+        raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, "the node is stopping: use another node")
     argv = _parse_argv(body)
     prepare_client(client, query)
     is_full = len(client.service.clients) >= client.service.settings.max_clients
@@ -64,6 +68,8 @@ def handle(request: BaseHttpHandler, query: str) -> None:
     with nullcontext() if is_reserved else request.registered_client(client):
         record_arrival(client, [argv])
         _execute(request, client, argv)
+        if not request.close_connection:
+            request.await_next_request()
 
 
 def prepare_client(client: Client, query: str) -> None:
@@ -107,14 +113,15 @@ def execute_pipeline(client: Client, commands: Sequence[list[bytes]]) -> list[Re
 def _read_body(request: BaseHttpHandler) -> bytes:
     if request.is_cross_site():
         raise HttpError(HTTPStatus.FORBIDDEN, "a page of another site may not ask this")
-    if request.headers.get_content_type() != "application/json":
+    content_type = request.head.headers.get("content-type", "").partition(";")[0]
+    if content_type.strip().lower() != "application/json":
         raise HttpError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "send JSON: a list of strings")
-    size = request.headers.get("Content-Length", "")
+    size = request.head.headers.get("content-length", "")
     if not (size.isascii() and size.isdigit()):
         raise HttpError(HTTPStatus.LENGTH_REQUIRED, "Content-Length header is required")
     if len(size) > BODY_DIGITS_MAX:
         raise HttpError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, "the request is too long")
-    if request.headers.get("Expect", "").lower() == "100-continue":
+    if request.head.headers.get("expect", "").lower() == "100-continue":
         # Without this interim response, curl waits for a second before it sends the body.
         request.wfile.write(b"HTTP/1.1 100 Continue\r\n\r\n")
     return request.rfile.read(int(size))
@@ -141,9 +148,9 @@ def _execute(request: BaseHttpHandler, client: Client, argv: list[bytes]) -> Non
         for reply in Executor(client).execute(parse_commands([argv])):
             if reply:
                 _send_reply(request, client, reply)
-        has_closed = request.linger(READ_S)
-        while not has_closed and client.unacked_pops.has_reply_in_transit:
-            has_closed = request.linger(READ_S)
+        while request.close_connection and not request.linger(READ_S):
+            if not client.unacked_pops.has_reply_in_transit:
+                break
     except OSError as error:
         was_reset = isinstance(error, ConnectionResetError)
         raise
@@ -153,14 +160,16 @@ def _execute(request: BaseHttpHandler, client: Client, argv: list[bytes]) -> Non
 
 
 class _RespToJsonSocket:
-    """A socket wrapper that converts a RESP reply to JSON."""
+    """A socket wrapper that converts a RESP reply to JSON, and sends ``head`` with its first piece."""
 
-    def __init__(self, sock: Sendable) -> None:
+    def __init__(self, sock: Sendable, head: bytes) -> None:
         self._sock = sock
+        self._head = head
         self._reply = RespToJsonConverter()
 
     def sendall(self, data: bytes | memoryview, /) -> None:
-        self._sock.sendall(self._reply.feed(data))
+        head, self._head = self._head, b""
+        self._sock.sendall(head + self._reply.feed(data))
 
 
 def _send_reply(request: BaseHttpHandler, client: Client, reply: Encoded) -> None:
@@ -168,7 +177,9 @@ def _send_reply(request: BaseHttpHandler, client: Client, reply: Encoded) -> Non
     pieces = reply if isinstance(reply, ChunkedBytes) else (reply,)
     size_bytes = sum(len(measured.feed(part)) for part in rechunk(pieces))
     client.unacked_pops.confirm(client.delivery)
-    request.send_head(HTTPStatus.OK, size_bytes, "application/json")
+    if client.delivery is None:
+        request.offer_keep_alive()
+    head = request.format_head(HTTPStatus.OK, size_bytes, "application/json")
     stall_s = client.unacked_pops.stall_limit_s(client.delivery, STALL_S)
     sock = DuplexSocket(request.connection, replies, stall_s, lambda: False)
-    replies.send(_RespToJsonSocket(sock), reply, client.socket.disconnect_for_unread_replies)
+    replies.send(_RespToJsonSocket(sock, head), reply, client.socket.disconnect_for_unread_replies)

@@ -47,7 +47,7 @@ from kvstore.node.http import (
     memory_route,
     troubleshooting_route,
 )
-from kvstore.node.http.base_handler import READ_S, BaseHttpHandler, HttpError
+from kvstore.node.http.base_handler import IO_TIMEOUT_S, BaseHttpHandler, HttpError
 from kvstore.node.http.page import render_page
 from kvstore.node.server_commands import admin_commands
 from kvstore.node.server_commands.top.command import top_report
@@ -56,7 +56,10 @@ from kvstore.settings.config import Settings
 from raft.transport.tls import HELLO_BYTE, Certificates
 from raft.util.clock import Clock
 
-IDLE_S: Final = 15.0
+# The most connections that may stay open between requests. Each has a thread, and counts toward
+# --max-clients, of which they may take only this share.
+KEEP_ALIVE_SLOTS_MAX: Final = 256
+KEEP_ALIVE_SHARE_MAX: Final = 0.25
 
 
 class HttpServer(LimitedTCPServer):
@@ -77,6 +80,8 @@ class HttpServer(LimitedTCPServer):
         self._certificates = certificates
         # The connections that are registered as clients, and so count toward --max-clients.
         self._client_slots: set[ConnectionSlot] = set()
+        # Those of ``_client_slots`` that may stay open between requests.
+        self._keep_alive_slots: set[ConnectionSlot] = set()
 
     @property
     def slots_max(self) -> int:
@@ -90,14 +95,32 @@ class HttpServer(LimitedTCPServer):
     def add_client(self, client: Client, slot: ConnectionSlot) -> bool:
         """Register a connection as a client until it ends. Returns False if there are too many."""
         service = client.service
-        has_thread = self._task_limit.allows_thread()
+        is_new = slot not in self._client_slots
+        has_thread = not is_new or self._task_limit.allows_thread()
         with self._slot_freed:
             if len(service.clients) >= service.settings.max_clients or not has_thread:
                 return False
             service.add_client(client)
             self._client_slots.add(slot)
             service.http_clients_count = len(self._client_slots)
-            return True
+        if is_new:
+            service.statistics.connections_count += 1
+            client.socket.configure(service.settings.dead_peer_timeout_s)
+        return True
+
+    def reserve_keep_alive(self, slot: ConnectionSlot) -> bool:
+        """Return whether a connection may stay open for another request.
+
+        Only a registered client may, because its connection takes no slot from the health checks.
+        """
+        assert self.service is not None
+        if self.service.is_stopping or slot not in self._client_slots:
+            return False
+        share = KEEP_ALIVE_SHARE_MAX * self.service.settings.max_clients
+        with self._slot_freed:
+            if len(self._keep_alive_slots) + 1 <= min(share, KEEP_ALIVE_SLOTS_MAX):
+                self._keep_alive_slots.add(slot)
+            return slot in self._keep_alive_slots
 
     def close_request(self, request: object) -> None:
         """Release the connection's slot and its client registration."""
@@ -110,6 +133,7 @@ class HttpServer(LimitedTCPServer):
             assert self.service is not None
             with self._slot_freed:
                 self._client_slots.remove(slot)
+                self._keep_alive_slots.discard(slot)
                 self.service.http_clients_count = len(self._client_slots)
 
     def start(self) -> None:
@@ -121,7 +145,7 @@ class HttpServer(LimitedTCPServer):
 
     def finish_request(self, request: object, client_address: object) -> None:
         assert isinstance(request, socket.socket)
-        request.settimeout(IDLE_S)
+        request.settimeout(IO_TIMEOUT_S)
         slot = self.slot_of(request)
         if self._certificates is None:
             _Router(slot, request, client_address, self)
@@ -131,7 +155,7 @@ class HttpServer(LimitedTCPServer):
             else:
                 context = self._certificates.server_context(ssl.CERT_NONE)
             encrypted = slot.start_tls(context)
-            encrypted.handshake(IDLE_S)
+            encrypted.handshake(IO_TIMEOUT_S)
             _Router(slot, encrypted, client_address, self)
         else:
             _PlainHealthRouter(slot, request, client_address, self)
@@ -170,10 +194,7 @@ class _Router(BaseHttpHandler):
         try:
             function()
         except HttpError as error:
-            self.send(error.status, f"{error}\n")
-            # Wait for the client to close. If a part of its request is still unread, closing now
-            # would reset the connection, and the client could lose the response.
-            self.linger(READ_S)
+            self.refuse(error)
 
     def _not_found(self) -> None:
         raise HttpError(HTTPStatus.NOT_FOUND, "there is no such page. Start at /")
@@ -247,6 +268,7 @@ class _Router(BaseHttpHandler):
             self.send_header("Content-Type", "application/octet-stream")
             self.send_header("Content-Length", str(reader.size_bytes))
             self.send_header("Content-Disposition", f'attachment; filename="{name}"')
+            self.send_header("Connection", "close")
             self.end_headers()
             if self.command != "HEAD":
                 self.wfile.writelines(reader.chunks())
