@@ -45,17 +45,18 @@ _EXACT_INTEGER_MAX: Final = 2**62  # Redis prints every digit of a whole number 
 
 def format_double(number: float) -> bytes:
     """Format a number as Redis does, with the fewest digits that parse back to it."""
-    if number.is_integer() and abs(number) <= _EXACT_INTEGER_MAX:
+    size = abs(number)
+    if size.is_integer() and size <= _EXACT_INTEGER_MAX:
         return b"%.0f" % number
     text = float.__repr__(number)
     # Python and Redis differ in when they use an exponent. Redis does so if a number has seven
     # decimal places or more, unless it is between 0.001 and 10,000.
-    if "e" not in text:
+    if 0.001 <= size < 10_000.0 or ("e" not in text and "." not in text[:-7]):
+        return text.encode()
+    if size > 1.0 and "e" not in text:  # such as a Unix time, which Decimal would slow down
         whole, _, fraction = text.partition(".")
-        if len(fraction) < 7 or 0.001 <= abs(number) < 10_000:
-            return text.encode()
-        if number > 1:  # a common case, such as a Unix time, which Decimal would slow down
-            return f"{whole[0]}.{whole[1:]}{fraction}e+{len(whole) - 1}".encode()
+        first = 2 if number < 0.0 else 1
+        return f"{whole[:first]}.{whole[first:]}{fraction}e+{len(whole) - first}".encode()
     exact = Decimal(text)
     last_exponent = exact.as_tuple().exponent
     assert isinstance(last_exponent, int)
