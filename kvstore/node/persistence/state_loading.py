@@ -39,6 +39,16 @@ _VERIFY_CACHE_SIZE: Final = -2048  # a page cache of 2 MiB: sqlite reads a negat
 _CANCEL_CHECK_STEPS: Final = 1_000_000
 # The number of keys to load between two progress reports.
 _PROGRESS_ROWS: Final = 10_000
+# A database with at most this many rows is read through the index.
+_INDEXED_ROWS_MAX: Final = 1000
+# Lists the databases that have rows. It jumps through the index of ``key``, because SELECT DISTINCT
+# would read all of it.
+_DATABASES: Final = """
+WITH RECURSIVE found(number) AS (
+    SELECT min(database) FROM key UNION
+    SELECT (SELECT min(database) FROM key WHERE database > number) FROM found)
+SELECT number FROM found WHERE number NOT NULL UNION SELECT DISTINCT database FROM change
+"""
 
 # A progress callback. Its arguments are the number of keys loaded so far, and the total number.
 LoadProgress = Callable[[int, int], None]
@@ -110,7 +120,7 @@ def _checking_integrity(path: Path, cache_size: int, advice: str) -> Iterator[No
 # The sqlite3 ``text_factory`` for reading values. Short strings are stored as BLOB. All other
 # values are stored as TEXT, and must be read as ``str``. This factory raises ValueError for invalid
 # UTF-8, where the default raises a sqlite3 error. Callers report a ValueError as a damaged row.
-VALUES_AS_TEXT: Final = partial(str, encoding="utf-8")
+VALUES_AS_TEXT: Final = bytes.decode
 
 
 def load_rows(
@@ -193,11 +203,7 @@ def key_rows(connection: sqlite3.Connection) -> dict[int, Iterable[KeyRow]]:
     """
     if not has_change_table(connection):
         return {0: connection.execute("SELECT * FROM key")}
-    databases = {
-        int(number)
-        for table in ("key", "change")
-        for (number,) in connection.execute(f"SELECT DISTINCT database FROM {table}")
-    } - {RANGE_TOMBSTONES}
+    databases = {int(number) for (number,) in connection.execute(_DATABASES)} - {RANGE_TOMBSTONES}
     if not all(isinstance(number, int) for number in cleared_databases(connection)):
         raise ValueError("a range tombstone names no database")
     return {number: _rows_of(connection, number) for number in databases}
@@ -223,8 +229,12 @@ def _rows_of(connection: sqlite3.Connection, database: int) -> Iterator[KeyRow]:
         yield newest_changes()
         if database in cleared_databases(connection):
             return
-        # Scan the table in order. Going through the index would take a random read for each row.
-        rows = connection.execute(f"{columns} key NOT INDEXED WHERE {where}")
+        # Going through the index takes a random read for each row, so scan the whole table unless
+        # the database is small. Either way, the rows come in the order in which they are stored.
+        row_ids = f"SELECT rowid FROM key WHERE {where}"
+        is_large = connection.execute(f"{row_ids} LIMIT 1 OFFSET {_INDEXED_ROWS_MAX}").fetchall()
+        selection = where if is_large else f"rowid IN ({row_ids}) ORDER BY rowid"
+        rows = connection.execute(f"{columns} key NOT INDEXED WHERE {selection}")
         yield (row for row in rows if row[0] not in changed) if changed else rows
 
     return chain.from_iterable(sources())
