@@ -3,6 +3,10 @@
 The file is an SQLite database with a row for each key. Each write to the cluster is recorded twice:
 as pending before it is sent, and with its outcome afterwards. So an import can safely resume after
 a crash at any point.
+
+Keys come in random order, so adding a batch to the sorted table ``key`` changes a page of the file
+for nearly every key. That is why rows are first appended to the table ``recent``. They are merged
+into ``key`` in large, sorted runs, or as soon as one of them is needed.
 """
 
 from __future__ import annotations
@@ -19,10 +23,12 @@ from kvstore.manager.migration.redis_connection import PAGE_KEYS
 from kvstore.text.progress_reports import ManagerError
 
 _FORMAT: Final = 1
+_RECENT_KEYS_MAX: Final = 100_000
 _ROW: Final = "digest, expires_ms, version, groups, dump"
 _SCHEMA: Final = f"""
 CREATE TABLE source(process TEXT NOT NULL, id TEXT NOT NULL, batch BLOB NOT NULL);
 CREATE TABLE key(database, key, run, {_ROW}, PRIMARY KEY (database, key)) WITHOUT ROWID;
+CREATE TABLE recent(database, key, run, {_ROW});
 CREATE TABLE pending(database, key, {_ROW});
 CREATE TABLE library(name PRIMARY KEY, code);
 PRAGMA user_version = {_FORMAT};
@@ -81,11 +87,26 @@ class ImportRecord:
                 f"{path} is from another release of kv-cluster. Finish the import with that "
                 "release, or delete the file and the imported keys, and start again"
             )
+        self._recent_keys: set[bytes] = set()  # the names in the table ``recent``
+        self._merge_recent()
         (self._run,) = self._db.execute("SELECT ifnull(max(run), 0) FROM key").fetchone()
         self.id: str = self._db.execute("SELECT id FROM source").fetchone()[0]  # a random one
 
     def close(self) -> None:
         self._db.close()
+
+    def _merge_recent(self) -> None:
+        with self._db:
+            self._db.execute(
+                "INSERT OR REPLACE INTO key SELECT * FROM recent ORDER BY database, key, rowid"
+            )
+            self._db.execute("DELETE FROM recent")
+        self._recent_keys.clear()
+
+    def _merge_if_recent(self, keys: Iterable[bytes]) -> None:
+        """Bring the rows of these keys up to date in the table ``key``."""
+        if not self._recent_keys.isdisjoint(keys):
+            self._merge_recent()
 
     def begin_run(self) -> None:
         self._run += 1
@@ -106,15 +127,18 @@ class ImportRecord:
 
     def databases(self) -> set[int]:
         """The databases that have imported keys, or pending writes."""
+        self._merge_recent()
         rows = self._db.execute("SELECT database FROM key UNION SELECT database FROM pending")
         return {number for (number,) in rows}
 
     def has_imported_keys(self) -> bool:
         """Whether any key was imported, not counting pending writes."""
+        self._merge_recent()
         return self._db.execute("SELECT 1 FROM key WHERE version LIMIT 1").fetchone() is not None
 
     def load(self, database: int, keys: Collection[bytes]) -> dict[bytes, ImportedKey]:
         """Return the records of these keys, of which there may be PAGE_KEYS."""
+        self._merge_if_recent(keys)
         marks = ",".join("?" * len(keys))
         found = self._db.execute(
             f"SELECT key, {_ROW} FROM key WHERE database = ? AND key IN ({marks})",
@@ -122,8 +146,9 @@ class ImportRecord:
         )
         return {key: ImportedKey(*row) for key, *row in found}
 
-    def mark_seen(self, database: int, keys: Iterable[bytes]) -> None:
+    def mark_seen(self, database: int, keys: Collection[bytes]) -> None:
         """Note that this run has seen these keys in Redis."""
+        self._merge_if_recent(keys)
         with self._db:
             self._db.executemany(
                 "UPDATE key SET run = ? WHERE database = ? AND key = ?",
@@ -134,8 +159,6 @@ class ImportRecord:
         self, database: int, batch: bytes, rows: Mapping[bytes, ImportedKey]
     ) -> None:
         """Record that these keys are about to be written, by the transaction with the id ``batch``."""
-        # Appending to a separate table is cheap. Updating each key's row in the table ``key`` would
-        # be slow, because the keys come in random order.
         with self._db:
             self._db.execute("UPDATE source SET batch = ?", (batch,))
             self._db.executemany(
@@ -151,6 +174,7 @@ class ImportRecord:
 
     def record_imported(self, database: int, rows: Mapping[bytes, ImportedKey]) -> None:
         """Record these keys, and that no write is pending. A row without a digest is a deletion."""
+        self._merge_if_recent(rows)
         with self._db:
             self._db.execute("DELETE FROM pending WHERE database = ?", (database,))
             self._db.executemany(
@@ -162,18 +186,22 @@ class ImportRecord:
                 [(database, key) for key, row in rows.items() if not row.digest],
             )
 
-    def confirm_pending(self, database: int, version: int) -> None:
-        """Record that all pending keys were written, and have this version."""
+    def confirm_pending(self, database: int, keys: Iterable[bytes], version: int) -> None:
+        """Record that all pending keys, which are ``keys``, were written and have this version."""
         with self._db:
             self._db.execute(
-                "INSERT OR REPLACE INTO key SELECT database, key, ?, digest, expires_ms, ?, groups, dump"
+                "INSERT INTO recent SELECT database, key, ?, digest, expires_ms, ?, groups, dump"
                 " FROM pending WHERE database = ?",
                 (self._run, version, database),
             )
             self._db.execute("DELETE FROM pending WHERE database = ?", (database,))
+        self._recent_keys.update(keys)
+        if len(self._recent_keys) >= _RECENT_KEYS_MAX:
+            self._merge_recent()
 
     def count_unseen(self, database: int) -> int:
         """Return how many imported keys this run has not found, apart from expired ones."""
+        self._merge_recent()
         (count,) = self._db.execute(
             "SELECT count(*) FROM key WHERE database = ? AND run < ? AND expires_ms NOT BETWEEN 1 AND ?",
             (database, self._run, time.time() * 1000),
@@ -183,8 +211,9 @@ class ImportRecord:
     def pages(self, database: int, *, only_unseen: bool = False) -> Iterator[list[bytes]]:
         """Yield the imported keys, or only those that this run has not found in Redis.
 
-        The caller may change the record between two pages.
+        The caller may change the record between two pages, but only for keys of earlier pages.
         """
+        self._merge_recent()
         last: bytes | int = 0  # In SQLite, a number sorts before every blob.
         while rows := self._db.execute(
             "SELECT key FROM key WHERE database = ? AND run < ? AND key > ? ORDER BY key LIMIT ?",

@@ -248,7 +248,7 @@ class ImportWriter:
         if not (version and isinstance(version, int)):
             self._record.record_imported(self._database, {})
             return []
-        self._record.confirm_pending(self._database, version)
+        self._record.confirm_pending(self._database, rows, version)
         return [*packed]
 
     def _write_alone(self, key: bytes, write: Write) -> _Outcome | str:

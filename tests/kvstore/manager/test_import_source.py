@@ -10,7 +10,7 @@ import pytest
 from kvstore.client.login import Login
 from kvstore.errors import BadRequestError
 from kvstore.manager.migration import import_source, redis_connection, shard_router
-from kvstore.manager.migration.import_record import ImportRecord
+from kvstore.manager.migration.import_record import ImportedKey, ImportRecord
 from kvstore.manager.migration.import_source import ImportSource
 from kvstore.manager.migration.key_value_record import KeyCopy
 from kvstore.manager.migration.skipped_keys import SkippedKeys
@@ -183,6 +183,24 @@ def test_import_treats_a_shard_with_a_new_run_id_as_a_different_source(tmp_path:
     record = ImportRecord(tmp_path / "x.imported", "1 2 3")
     assert record.is_same_source("1 3")
     assert not record.is_same_source("1 3 4")
+    record.close()
+
+
+@pytest.mark.parametrize("is_reopened", [False, True])
+def test_record_has_the_last_outcome_of_each_key(tmp_path: Any, is_reopened: bool) -> None:
+    record = ImportRecord(tmp_path / "x.imported", "")
+    for version, keys in enumerate([[b"a", b"b", b"c"], [b"a"], [b"d"]], start=1):
+        record.record_pending(0, b"batch", dict.fromkeys(keys, ImportedKey(b"digest")))
+        record.confirm_pending(0, keys, version)
+        if version == 2:
+            record.record_imported(0, {b"b": ImportedKey()})
+    if is_reopened:
+        record.close()
+        record = ImportRecord(tmp_path / "x.imported", "")
+
+    rows = record.load(0, [b"a", b"b", b"c", b"d"])
+
+    assert {key: row.version for key, row in rows.items()} == {b"a": 2, b"c": 1, b"d": 3}
     record.close()
 
 
