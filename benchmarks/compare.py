@@ -58,7 +58,7 @@ class Effort(NamedTuple):
 FULL = Effort(rounds=5, seconds=2.0, keys=100_000)
 QUICK = Effort(rounds=1, seconds=1.0, keys=10_000)
 WARM_UP_S = 0.1
-BUSY_SHARE_MAX = 0.75  # of a core, for the load generator
+BUSY_SHARE_MAX = 0.5  # of a core, for the load generator
 
 
 # By workload and system, each with the share of the time for which the load generator was busy.

@@ -920,9 +920,10 @@ def commands_summary(compare: Figures, costs: Figures) -> str:
     medians = _medians(compare)
     names = [name for name, system in medians if system == "redis-everysec"]
     ratios = [medians[name, "redis-everysec"]["rps"] / medians[name, "kv"]["rps"] for name in names]
+    bound = ", or more" if any(medians[name, "redis-everysec"]["sign"] for name in names) else ""
     text = (
         f"From one connection to pipelines, a Redis that syncs only once a second was {min(ratios):.0f} to "
-        f"{max(ratios):.0f} times as fast as KV Store. {cost_ratios_summary(costs)}"
+        f"{max(ratios):.0f} times as fast as KV Store{bound}. {cost_ratios_summary(costs)}"
     )
     return textwrap.fill(text, PAGE_COLUMNS, break_on_hyphens=False)
 

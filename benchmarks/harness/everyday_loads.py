@@ -3,8 +3,8 @@
 Each is an exchange of ``exchange_load.py``, with random keys. It raises LoadError if a reply shows
 that its work was not done.
 
-etcd has a lease in place of a TTL. All keys share one, which favours etcd: a TTL of its own would
-cost each key another write.
+etcd has a lease in place of a TTL. Each user's lease is granted before the runs and never renewed,
+which favours etcd. One lease for all would be unfair: a put slows down with the keys of its lease.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 import random
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final
@@ -26,11 +26,19 @@ from benchmarks.harness.exchange_load import (
     run_exchanges,
 )
 from benchmarks.harness.grpc_codec import GrpcCodec, encode_message
-from benchmarks.harness.workload import VALUE_BYTES, LoadError, Sample, Workload, make_key
+from benchmarks.harness.workload import (
+    KEY_DIGITS,
+    VALUE_BYTES,
+    LoadError,
+    Sample,
+    Workload,
+    make_key,
+)
 
 USERS: Final = 10_000  # each has a session, a counter and a lock
 SESSION_BYTES: Final = 256
-FILL_SESSIONS: Final = 100  # in each round trip
+FILL_USERS: Final = 100  # in each round trip
+LEASE_S: Final = 3600
 UNLOCK: Final = (
     b"if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0"
 )
@@ -65,7 +73,8 @@ class Application(ABC):
     codec: type[Codec]
 
     @abstractmethod
-    def save_session(self, key: bytes) -> Request: ...
+    def prepare(self, port: int) -> None:
+        """Give each user a session, and set up what the requests need."""
 
     @abstractmethod
     def visit(self) -> Steps:
@@ -83,16 +92,14 @@ class Application(ABC):
     def set(self, keys: int) -> Steps:
         """Overwrite a key that has no TTL."""
 
-    def fill(self, port: int) -> None:
-        """Give each user a session."""
-
-        def save_all() -> Steps:
-            for first in range(0, USERS, FILL_SESSIONS):
-                users = range(first, first + FILL_SESSIONS)
-                yield [self.save_session(make_key(user, "session")) for user in users]
+    def _send_for_each_session(self, port: int, request: Callable[[bytes], Request]) -> None:
+        def send_all() -> Steps:
+            for first in range(0, USERS, FILL_USERS):
+                users = range(first, first + FILL_USERS)
+                yield [request(make_key(user, "session")) for user in users]
 
         with ExitStack() as stack:
-            run_exchanges(connect(stack, port, 1, self.codec), save_all, 1, codec=self.codec)
+            run_exchanges(connect(stack, port, 1, self.codec), send_all, 1, codec=self.codec)
 
     def measure(self, port: int, workload: Workload, keys: int, seconds: float) -> Sample:
         exchanges: dict[str, Exchange] = {
@@ -115,22 +122,22 @@ class RedisApplication(Application):
     def __init__(self, *after_writes: Request) -> None:
         self._after_writes = after_writes
 
-    def fill(self, port: int) -> None:
+    def prepare(self, port: int) -> None:
         def load_script() -> Steps:
             yield [[b"SCRIPT", b"LOAD", UNLOCK]]
 
-        super().fill(port)
+        self._send_for_each_session(port, self._save_session)
         with ExitStack() as stack:
             run_exchanges(connect(stack, port, 1), load_script, 1)
 
-    def save_session(self, key: bytes) -> Request:
+    def _save_session(self, key: bytes) -> Request:
         return [b"SET", key, random_text(SESSION_BYTES), b"EX", b"3600"]
 
     def visit(self) -> Steps:
         key = random_key("session")
         (session,) = yield [[b"GET", key]]
         _require(session, "a session is missing")
-        yield [self.save_session(key), *self._after_writes]
+        yield [self._save_session(key), *self._after_writes]
 
     def limit_rate(self, pipeline: int) -> Steps:
         requests = [each for _ in range(pipeline) for each in count_request(random_key("rate"))]
@@ -151,37 +158,49 @@ class RedisApplication(Application):
         yield [[b"SET", key, random_text(VALUE_BYTES)], *self._after_writes]
 
 
+def _lease_of(key: bytes) -> int:
+    """The ID of the lease of the key's user. etcd takes 0 for none."""
+    return int(key[-KEY_DIGITS:]) + 1
+
+
 class EtcdApplication(Application):
     """An application of etcd. The numbers of the fields are those of etcd's rpc.proto."""
 
     codec: type[Codec] = GrpcCodec
 
-    def __init__(self, lease: int) -> None:
-        self._lease = lease
+    def prepare(self, port: int) -> None:
+        def grant_lease(key: bytes) -> Request:
+            return [
+                b"/etcdserverpb.Lease/LeaseGrant",
+                encode_message({1: LEASE_S, 2: _lease_of(key)}),
+            ]
+
+        self._send_for_each_session(port, grant_lease)
+        self._send_for_each_session(port, self._save_session)
 
     @staticmethod
     def _call(method: bytes, fields: dict[int, Any]) -> Request:
         return [b"/etcdserverpb.KV/" + method, encode_message(fields)]
 
-    def save_session(self, key: bytes) -> Request:
-        return self._call(b"Put", {1: key, 2: random_text(SESSION_BYTES), 3: self._lease})
+    def _save_session(self, key: bytes) -> Request:
+        return self._call(b"Put", {1: key, 2: random_text(SESSION_BYTES), 3: _lease_of(key)})
 
     def visit(self) -> Steps:
         key = random_key("session")
         (reply,) = yield [self._call(b"Range", {1: key})]
         _require(2 in reply, "a session is missing")  # kvs
-        yield [self.save_session(key)]
+        yield [self._save_session(key)]
 
     def limit_rate(self, pipeline: int) -> Steps:
         # etcd can't increment, but a key's version counts its writes, and prev_kv (4) returns it.
         keys = (random_key("rate") for _ in range(pipeline))
-        yield [self._call(b"Put", {1: key, 3: self._lease, 4: True}) for key in keys]
+        yield [self._call(b"Put", {1: key, 3: _lease_of(key), 4: True}) for key in keys]
 
     def lock(self) -> Steps:
         token, reply = random_text(VALUE_BYTES), dict[int, object]()
         while not reply.get(2):  # succeeded
             key = random_key("lock")
-            is_free, put = {2: 1, 3: key, 5: 0}, {2: {1: key, 2: token, 3: self._lease}}
+            is_free, put = {2: 1, 3: key, 5: 0}, {2: {1: key, 2: token, 3: _lease_of(key)}}
             (reply,) = yield [self._call(b"Txn", {1: is_free, 2: put})]
         is_ours, delete = {2: 3, 3: key, 7: token}, {3: {1: key}}
         (reply,) = yield [self._call(b"Txn", {1: is_ours, 2: delete})]

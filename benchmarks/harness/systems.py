@@ -65,7 +65,6 @@ ETCD_FILL_KEYS = 100  # etcd takes at most 128 operations in a transaction
 TRIAL_S = 0.3
 TOOL_S_MAX = 600
 EXPECTED_KEYS = 100  # that the check after a run should find
-ETCD_LEASE_S = 3600
 ALL_OPS = (*EVERYDAY_OPS, "SET")
 
 
@@ -511,7 +510,7 @@ class KVCluster:
 
     def prepare(self, keys: int) -> None:
         self.fill(keys)
-        RedisApplication().fill(self.port)
+        RedisApplication().prepare(self.port)
 
     def measure(self, workload: Workload, keys: int, seconds: float) -> Sample:
         return RedisApplication().measure(self.port, workload, keys, seconds)
@@ -628,7 +627,7 @@ class RedisReplicas:
 
     def prepare(self, keys: int) -> None:
         self.fill(keys)
-        self.application.fill(self.port)
+        self.application.prepare(self.port)
 
     def measure(self, workload: Workload, keys: int, seconds: float) -> Sample:
         return self.application.measure(self.port, workload, keys, seconds)
@@ -658,7 +657,6 @@ class EtcdCluster:
     ops: tuple[str, ...] = ALL_OPS
 
     def __init__(self) -> None:
-        self._lease = 0
         self._ports: list[int] = []  # for clients
         self.port = 0  # the leader's
         self._processes = Processes()
@@ -717,13 +715,11 @@ class EtcdCluster:
                 for n in range(first, min(first + ETCD_FILL_KEYS, keys))
             ]
             self._request(self.port, "kv/txn", {"success": puts})
-        lease = self._request(self.port, "lease/grant", {"TTL": ETCD_LEASE_S})
-        self._lease = int(str(lease["ID"]))
-        EtcdApplication(self._lease).fill(self.port)
+        EtcdApplication().prepare(self.port)
 
     def measure(self, workload: Workload, keys: int, seconds: float) -> Sample:
         self._find_leader()
-        return EtcdApplication(self._lease).measure(self.port, workload, keys, seconds)
+        return EtcdApplication().measure(self.port, workload, keys, seconds)
 
     def stop(self) -> None:
         self._processes.stop()

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.doc_tables import headline_table
-from benchmarks.harness.everyday_loads import EtcdApplication
 from benchmarks.harness.systems import EtcdCluster, KVCluster, RedisReplicas, System
 from benchmarks.harness.workload import COMPARED_WORKLOADS, LoadError, Workload
 
@@ -46,12 +45,12 @@ def test_compared_workloads_count_only_if_the_sessions_exist(system: System) -> 
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_load_generator_fails_if_etcd_refuses_a_call(tmp_path: Path) -> None:
+def test_load_generator_fails_if_etcd_refuses_a_lease_that_was_not_granted(tmp_path: Path) -> None:
     etcd = EtcdCluster()
     try:
         _start(etcd, tmp_path)
         with pytest.raises(LoadError, match="a gRPC call failed"):
-            EtcdApplication(lease=1).fill(etcd.port)
+            etcd.measure(Workload("lock", 1), KEYS, SECONDS)
     finally:
         etcd.stop()
 
