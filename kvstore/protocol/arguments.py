@@ -11,6 +11,7 @@ import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from kvstore.errors import BadRequestError
@@ -384,6 +385,7 @@ def parse_expiry(amount: bytes, unit: bytes, command: bytes) -> Expiry:
     return Expiry(ms, is_absolute)
 
 
+@lru_cache(maxsize=64)  # applications use few distinct TTLs
 def parse_positive_expiry(amount: bytes, unit: bytes, command: bytes) -> Expiry:
     """Parse an expiry that must be positive, as SET requires. Raises BadRequestError."""
     expiry = parse_expiry(amount, unit, command)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import decimal
 from collections.abc import Set
+from dataclasses import dataclass
 from functools import lru_cache
 from itertools import dropwhile
 from typing import Final, NamedTuple
@@ -164,7 +165,8 @@ def getrange(keys: Keyspace, key: bytes, start: bytes, end: bytes) -> Reply:
 # ---- Setting -----------------------------------------------------------------------------------
 
 
-class SetOptions(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class SetOptions:
     """The options of SET."""
 
     if_missing: bool = False  # NX
@@ -322,7 +324,8 @@ def setex(keys: Keyspace, key: bytes, value: bytes, expiry: Expiry) -> Reply:
     PSETEX: Sets a key with an expiry in milliseconds.
     """
     keys.put(key, value, keys.resolve_expiry(expiry))
-    keys.notify("expire", key)
+    if keys.context.events is not None:
+        keys.notify("expire", key)
     return OK
 
 
@@ -594,12 +597,13 @@ def increment(keys: Keyspace, key: bytes, amount: int) -> Reply:
     INCRBY: Adds to an integer. Returns the result.
     DECRBY: Subtracts from an integer. Returns the result.
     """
-    old_value = find_string(keys, key)
+    old_value = keys.get(key)
     number = amount
-    # A string so long that it is split into blocks can't be a number. Parse b"" in its place, to
-    # raise the usual error.
-    if old_value is not None:
-        number += parse_int(old_value if type(old_value) is bytes else b"")
+    if type(old_value) is bytes:
+        number += parse_int(old_value)
+    elif old_value is not None:
+        as_string(keys, old_value)  # raises WrongTypeError for a collection
+        parse_int(b"")  # raises the usual error for a string so long that it is split into blocks
     if not INT64_MIN <= number <= INT64_MAX:
         raise BadRequestError("increment or decrement would overflow")
     keys.put_integer(key, number, "incrby")

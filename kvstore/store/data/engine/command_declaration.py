@@ -46,7 +46,7 @@ from functools import partial
 from typing import Any, Final, Protocol, TypeVar, TypeVarTuple, cast, overload
 
 from kvstore.protocol.arguments import parse_block_timeout_ms, parse_canonical_int
-from kvstore.protocol.command import options_of
+from kvstore.protocol.command import Command, options_of
 from kvstore.protocol.command_spec import NO_KEYS, CommandSpec, KeyPositions
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.store.data.engine.keyspace import Keyspace
@@ -263,7 +263,7 @@ def _parameter_positions(
 
 # ``_BINDERS[n]`` wraps a command function that takes n arguments, so that it can be called with the
 # whole argv. The last wrapper could handle any n, but it unpacks a list with ``*``, which is three
-# times as slow.
+# times as slow. The wrappers that most commands use inline ``options_of``.
 _BINDERS: Final[Sequence[Callable[..., CommandFunction]]] = (
     lambda do: lambda keys, argv: do(keys),
     lambda do, a: lambda keys, argv: do(keys, argv[a]),
@@ -273,8 +273,14 @@ _BINDERS: Final[Sequence[Callable[..., CommandFunction]]] = (
 )
 _PARSING_BINDERS: Final[Sequence[Callable[..., CommandFunction]]] = (
     lambda do, parse: lambda keys, argv: do(keys, options_of(argv, parse)),
-    lambda do, parse, a: lambda keys, argv: do(keys, argv[a], options_of(argv, parse)),
-    lambda do, parse, a, b: lambda keys, argv: do(keys, argv[a], argv[b], options_of(argv, parse)),
+    lambda do, parse, a: (
+        lambda keys, argv: do(keys, argv[a], argv.options if type(argv) is Command else parse(argv))
+    ),
+    lambda do, parse, a, b: (
+        lambda keys, argv: do(
+            keys, argv[a], argv[b], argv.options if type(argv) is Command else parse(argv)
+        )
+    ),
     lambda do, parse, a, b, c: (
         lambda keys, argv: do(keys, argv[a], argv[b], argv[c], options_of(argv, parse))
     ),

@@ -29,9 +29,9 @@ Rule 4: a write costs in proportion to what it changes. A large value is split i
 key holds only a pointer to them. So EXPIRE touches no block, and LPUSH only one. FLUSHDB and SWAPDB
 replace the ``KeyTable`` (``kvstore/store/data/table/``) as a whole.
 
-Rule 5: only ``_write_row`` and ``_write_record`` change a key, and they keep the hash, the memory
-count, the indexes and the dirty rows in step. The exceptions are the loop in ``put_all``, and the
-methods that fill a keyspace from saved or copied rows.
+Rule 5: only ``_write_row``, ``_write_string`` and ``_write_record`` change a key, and they keep the
+hash, the memory count, the indexes and the dirty rows in step. The exceptions are the loop in
+``put_all``, and the methods that fill a keyspace from saved or copied rows.
 
 The caller holds the store lock.
 """
@@ -101,6 +101,7 @@ from kvstore.store.data.table.records import (
     SHARED,
     STRING,
     TEXT,
+    pack_expiring_header,
     pack_header,
     unpack_expiring_header,
     unpack_header,
@@ -140,6 +141,8 @@ _MOVED_CHUNKS: Final = 50
 # The offset of a collection's data in its key's record, if the key has no expiry. The data follows
 # the header and a one-byte type tag.
 _PARTS_AT: Final = HEADER_BYTES + 1
+# A record sorts before this one if it holds a short string, or is MISSING.
+_FIRST_TEXT: Final = bytes((TEXT,))
 _Collection = TypeVar("_Collection")
 
 _NO_BLOCKS: Final = 2**62  # a limit that no string reaches, so that none is split into blocks
@@ -293,7 +296,10 @@ class Keyspace:
     @property
     def data_bytes(self) -> int:
         """The memory of the keys and values in all databases. It is the same on every node."""
-        return self.blocks.memory_bytes + sum(keys.memory_bytes for keys in self.databases)
+        size_bytes = self.blocks.memory_bytes
+        for keys in self.databases:  # faster than ``sum``, which each transaction would pay for
+            size_bytes += keys.memory_bytes
+        return size_bytes
 
     def require_memory(self, kept_bytes: int, temporary_bytes: int = 0) -> None:
         """Raise OutOfMemoryError unless the running write has room for this much memory.
@@ -327,7 +333,11 @@ class Keyspace:
             return record[HEADER_BYTES:]
         if kind == TEXT:
             value: Value = record[HEADER_BYTES:].decode("latin-1")
-        elif kind & EXPIRES and self.context.check_expired(unpack_expiring_header(record)[1]):
+        elif (
+            kind & EXPIRES
+            and (expiry := unpack_expiring_header(record)[1]) <= self.context.now_ms
+            and self.context.check_expired(expiry)
+        ):
             if self.context.if_expired == "delete":
                 self.dirty.record_expired(key)
                 self.delete(key, "expired")
@@ -594,7 +604,7 @@ class Keyspace:
         """Convert a command's TTL or Unix time to an expiry; it may have passed already."""
         context = self.context
         if not expiry.is_absolute and expiry.ms > 0:  # the common case
-            return ExpiryTime(context.now_ms + expiry.ms)
+            return context.now_ms + expiry.ms  # type: ignore[return-value]  # saves a call
         if expiry.is_absolute and context.supports_unix_expiry:
             return ExpiryTime(-max(1, expiry.ms))
         deadline_ms = expiry.deadline_ms(context.now_ms, context.clock_offset_ms)
@@ -646,39 +656,44 @@ class Keyspace:
             and expires_at <= context.now_ms
             and context.has_passed(expires_at)
         ):
-            self.dirty.has_deleted = True  # The log has the value, although it is never stored.
-            if key in self:
-                self.delete(key, "del" if event == "expire" else "expired")
-            elif context.level >= EXACT_WATCH_LEVEL:
-                context.revision = context.next_revision
-            # As in Redis 7.0, this counts as a change even for a WATCH that found the key missing.
-            self._created.append(fingerprint(self.number, key))
+            self._put_expired(key, event)
             return
         expiry = expires_at or _NO_EXPIRY
         if type(value) is bytes and len(value) > self._inline_bytes_max:
             value = pack(LONG_STRING, (self.blocks.new_string(value),))
-        old = self._write_row(key, value, version, expiry, keeps_blocks)
-        if old is None:
+        shard = self._table.shard_at[crc32(key) >> SHARD_SHIFT]
+        old = shard.get(key, MISSING)
+        # The old value may have expired, although it was still stored. The write is then a creation.
+        if old < _FIRST_TEXT and type(value) is bytes and len(value) <= EMBEDDED_BYTES_MAX:
+            old_expiry = self._write_string(key, shard, old, value, version, expiry)
+            has_expired = False
+        else:
+            row = self._write_row(key, value, version, expiry, keeps_blocks)
+            _, _, old_expiry, old_value = row or (key, 0, _NO_EXPIRY, None)
+            field_expiries = next_field_expiries(old_value)
+            has_expired = bool(field_expiries) and any(map(context.has_passed, field_expiries))
+        if not old_expiry:
+            if expiry:
+                context.local.new_expiries_count += 1
+        elif old_expiry <= context.now_ms and context.has_passed(ExpiryTime(old_expiry)):
+            has_expired = True
+        if has_expired or not old:
             self._created.append(crc32(key) ^ self.number)
-        # The old value may have expired, although it was still stored.
-        elif (old[2] and old[2] <= context.now_ms) or (
-            type(old[3]) is str and old[3][0] == _EXPIRING
-        ):
-            self._record_if_expired(old)
-        if expiry and not (old and old[2]):
-            context.local.new_expiries_count += 1
         context.revision = context.next_revision
         if context.events is not None:
-            if old is None:
+            if not old:
                 self.notify("new", key)
             self.notify(event, key)
 
-    def _record_if_expired(self, row: KeyRow) -> None:
-        """Record a write as a creation if the key that it has replaced may have expired."""
-        key, _, expiry, value = row
-        expiries = filter(None, (ExpiryTime(expiry), *next_field_expiries(value)))
-        if any(map(self.context.has_passed, expiries)):
-            self._created.append(fingerprint(self.number, key))
+    def _put_expired(self, key: bytes, event: str) -> None:
+        """Do what ``put`` does for a value whose expiry has passed already."""
+        self.dirty.has_deleted = True  # The log has the value, although it is never stored.
+        if key in self:
+            self.delete(key, "del" if event == "expire" else "expired")
+        elif self.context.level >= EXACT_WATCH_LEVEL:
+            self.context.revision = self.context.next_revision
+        # As in Redis 7.0, this counts as a change even for a WATCH that found the key missing.
+        self._created.append(fingerprint(self.number, key))
 
     def put_integer(self, key: bytes, number: int, event: str) -> None:
         """Set a key to an integer, and keep its expiry. This is a faster ``put`` for INCR.
@@ -688,14 +703,12 @@ class Keyspace:
         """
         value, shard = b"%d" % number, self._table.shard_at[crc32(key) >> SHARD_SHIFT]
         old = shard.get(key)
-        if not old or old[0] != STRING or key in self.watches:
-            self.put(key, value, self.expiry_of(key), event)
+        if not old or old >= _FIRST_TEXT or key in self.watches:
+            self.put(key, value, self.expiry_of(key) if old else None, event)
             return
         context = self.context
         version = context.revision = context.next_revision
-        old_hash = self._record_hash(key, old[HEADER_BYTES:], unpack_header(old)[1], _NO_EXPIRY)
-        hash_change = self._record_hash(key, value, version, _NO_EXPIRY) - old_hash
-        self._write_record(key, shard, old, pack_header(STRING, version) + value, hash_change)
+        self._write_string(key, shard, old, value, version, None)
         if context.events is not None:
             self.notify(event, key)
 
@@ -869,7 +882,11 @@ class Keyspace:
             self.popped.discard(self.number, key)
         context = self.context
         context.revision = context.next_revision
-        self._write_row(key, None, 0, _NO_EXPIRY, keeps_blocks)
+        shard = self._table.shard_at[crc32(key) >> SHARD_SHIFT]
+        if (old := shard[key]) < _FIRST_TEXT:
+            self._write_string(key, shard, old, None, 0, _NO_EXPIRY)
+        else:
+            self._write_row(key, None, 0, _NO_EXPIRY, keeps_blocks)
         if event in context.local.removed_counts:
             context.local.removed_counts[event] += 1
         if (key_access := context.local.key_access).is_lfu:
@@ -966,21 +983,18 @@ class Keyspace:
             for watched in self.watches[key]:
                 watched.is_touched = True
 
-    # ---- The two functions that change a key (rule 5) ----
+    # ---- The three functions that change a key (rule 5) ----
 
     def _write_row(
         self, key: bytes, value: Value | None, version: int, expiry: int, keeps_blocks: bool
     ) -> KeyRow | None:
         """Store a key, or remove it if ``value`` is None. Return its former row, if it had one."""
         table, dirty = self._table, self.dirty
-        # This function inlines ``DirtyTracker.count_dirty``, because most writes get here.
         if was_clean := dirty.touch(key):
             dirty.names_bytes += len(key)
         old = table.pop(key) if value is None else table.put(key, version, expiry, value)
         old_value = None
-        if type(value) is bytes and not expiry:  # the common case of ``_row_bytes``
-            self.memory_bytes += self.overheads.key_bytes + len(key) + len(value)
-        elif value is not None:
+        if value is not None:
             self.memory_bytes += self._row_bytes(key, expiry, value)
         if old is not None:
             dirty.has_deleted = True
@@ -1000,6 +1014,61 @@ class Keyspace:
         if type(value) is str or type(old_value) is str:
             self._index_value(key, old_value, value)
         return old
+
+    def _write_string(
+        self,
+        key: bytes,
+        shard: dict[bytes, bytes],
+        old: bytes,
+        value: bytes | None,
+        version: int,
+        expiry: int | None,
+    ) -> int:
+        """Store a short string, or remove it if ``value`` is None. Return the key's former expiry.
+
+        This is a faster ``_write_row`` for a key whose record ``old`` is a short string or MISSING.
+        With None for ``expiry``, the key keeps its expiry.
+        """
+        table, dirty, overheads = self._table, self.dirty, self.overheads
+        was_clean = dirty.touch(key)
+        # The sizes leave out the name and the overhead that every key has.
+        old_hash = old_expiry = old_bytes = 0
+        if old:
+            dirty.has_deleted = True
+            if old[0] == STRING:
+                old_version, old_value = unpack_header(old)[1], old[HEADER_BYTES:]
+                old_bytes = len(old_value)
+            else:
+                _, old_expiry, old_version = unpack_expiring_header(old)
+                old_value = old[EXPIRING_HEADER_BYTES:]
+                old_bytes = len(old_value) + overheads.expiry_bytes
+            old_hash = self._record_hash(key, old_value, old_version, old_expiry)
+        if was_clean:
+            dirty.names_bytes += len(key)
+            if old:
+                dirty.clean_bytes -= overheads.key_bytes + len(key) + old_bytes
+        if expiry is None:
+            expiry = old_expiry
+        elif expiry != old_expiry:
+            table.move_expiry(key, old_expiry, expiry)
+        if value is None:
+            table.remove_name(key)
+            self.hash -= old_hash
+            self.memory_bytes -= overheads.key_bytes + len(key) + old_bytes
+            return old_expiry
+        if expiry:
+            shard[key] = pack_expiring_header(EXPIRES, expiry, version) + value
+            new_bytes = len(value) + overheads.expiry_bytes
+        else:
+            shard[key] = pack_header(STRING, version) + value
+            new_bytes = len(value)
+        self.hash += self._record_hash(key, value, version, expiry) - old_hash
+        if not old:
+            table.count_new_key(key)
+            new_bytes += overheads.key_bytes + len(key)
+        if new_bytes != old_bytes:
+            self.memory_bytes += new_bytes - old_bytes
+        return old_expiry
 
     def _write_record(
         self, key: bytes, shard: dict[bytes, bytes], old: bytes, new: bytes, hash_change: int

@@ -6,6 +6,10 @@ up. An entry takes about 21 bytes, because the index and the key table share one
 The sorted sequence is cut into short *chunks*, each a tuple of names and an array of their
 expiries. Tuples are used because the garbage collector skips tuples of bytes. It would walk lists,
 which takes 0.1 s for a million names.
+
+Changing a tuple copies it. So new entries first wait in a small dict, and are *filed* into the
+chunks together, when the dict is full or a query needs their order. A lock or a busy counter often
+leaves the dict before that, and never costs a chunk anything. So even a query needs the store lock.
 """
 
 from __future__ import annotations
@@ -22,6 +26,7 @@ from kvstore.store.data.table.moved_objects import Originals, move_bytes, move_i
 # copies the whole chunk.
 CHUNK_MAX: Final = 64
 _CHUNK_MIN: Final = CHUNK_MAX // 4  # a shorter chunk is merged with a neighbour
+UNFILED_MAX: Final = 256
 _LOADED_CHUNK: Final = 3 * CHUNK_MAX // 4
 # ``load`` sorts the entries in groups of about _SAMPLE_STEP * _SAMPLES_PER_PART, which fit into the
 # processor's cache. It estimates the groups' boundaries from every _SAMPLE_STEP-th entry.
@@ -36,6 +41,7 @@ class ExpiryIndex:
 
     def __init__(self) -> None:
         self.count = 0
+        self._unfiled: dict[bytes, int] = {}  # the expiry of each new entry, by its name
         # The entries are stored in chunks: ``_names[i]`` and ``_expiries[i]`` together are chunk i.
         # There is always at least one chunk. Within a chunk, entries with equal expiries are in any
         # order.
@@ -48,13 +54,8 @@ class ExpiryIndex:
 
     def _chunk_of(self, expiry: int, name: bytes) -> int:
         bounds = self._bound_expiries
-        # The common case: most keys get the same TTL as earlier keys, and so expire last.
-        if not bounds or expiry > bounds[-1]:
-            return len(bounds)
         at = bisect_right(bounds, expiry)
-        if at and bounds[at - 1] == expiry:
-            if name >= self._bound_names[at - 1]:
-                return at
+        if at and bounds[at - 1] == expiry and name < self._bound_names[at - 1]:
             return bisect_right(self._bound_names, name, bisect_left(bounds, expiry, 0, at), at)
         return at
 
@@ -62,45 +63,75 @@ class ExpiryIndex:
 
     def add(self, expiry: int, name: bytes) -> None:
         """Add an entry, which must not exist yet."""
-        chunk = self._chunk_of(expiry, name)
-        names, expiries = self._names[chunk], self._expiries[chunk]
-        if not names or expiry >= expiries[-1]:
-            expiries.append(expiry)
-            self._names[chunk] = names + (name,)  # noqa: RUF005 - unpacking copies twice
-        else:
-            at, changed = bisect_right(expiries, expiry), [*names]
-            expiries.insert(at, expiry)
-            changed.insert(at, name)
-            self._names[chunk] = tuple(changed)
+        unfiled = self._unfiled
+        if len(unfiled) >= UNFILED_MAX or name in unfiled:
+            self._file_entries()
+        unfiled[name] = expiry
         self.count += 1
-        if len(expiries) > CHUNK_MAX:
-            self._split(chunk)
 
-    def remove(self, expiry: int, name: bytes) -> bytes:
-        """Remove an existing entry, and return the ``bytes`` object in which its name was stored.
-
-        A caller that adds the name again can reuse that object, rather than keep a second copy.
-        """
-        chunk = self._chunk_of(expiry, name)
-        names, expiries = self._names[chunk], self._expiries[chunk]
-        # The common case: keys are often removed in the order in which they were added.
-        if names[0] == name and expiries[0] == expiry:
-            at, self._names[chunk] = 0, names[1:]
+    def remove(self, expiry: int, name: bytes) -> None:
+        """Remove an existing entry."""
+        if self._unfiled.get(name) == expiry:
+            del self._unfiled[name]
         else:
-            at = names.index(name, bisect_left(expiries, expiry))
-            assert expiries[at] == expiry
-            self._names[chunk] = names[:at] + names[at + 1 :]
-        del expiries[at]
+            self._remove_filed(expiry, name)
         self.count -= 1
-        if len(expiries) < _CHUNK_MIN and self._bound_names:
+
+    def move(self, old_expiry: int, expiry: int, name: bytes) -> None:
+        """Change the expiry of a name's only entry. The index keeps its own ``name`` object."""
+        unfiled = self._unfiled
+        if name not in unfiled:
+            name = self._remove_filed(old_expiry, name)
+            if len(unfiled) >= UNFILED_MAX:
+                self._file_entries()
+        unfiled[name] = expiry
+
+    def _remove_filed(self, expiry: int, name: bytes) -> bytes:
+        """Remove an entry from its chunk, and return the object in which its name was stored."""
+        chunk = self._chunk_of(expiry, name)
+        names, expiries = [*self._names[chunk]], self._expiries[chunk]
+        at = names.index(name, 0 if expiries[0] == expiry else bisect_left(expiries, expiry))
+        removed_expiry, name = expiries.pop(at), names.pop(at)
+        assert removed_expiry == expiry
+        self._names[chunk] = tuple(names)
+        if len(names) < _CHUNK_MIN and self._bound_names:
             self._merge(max(chunk - 1, 0))
-        return names[at]
+        return name
+
+    def _file_entries(self) -> None:
+        """Move the entries of ``_unfiled`` into the chunks. Neighbors are inserted as one run."""
+        unfiled = self._unfiled
+        if not unfiled:
+            return
+        names = tuple(sorted(sorted(unfiled), key=unfiled.__getitem__))
+        expiries = [*map(unfiled.__getitem__, names)]
+        unfiled.clear()
+        start = 0
+        while start < len(names):
+            chunk = self._chunk_of(expiries[start], names[start])
+            old_names, old_expiries = self._names[chunk], self._expiries[chunk]
+            at = bisect_right(old_expiries, expiries[start])
+            # The run ends before the chunk's next entry, or else before the next chunk.
+            if at < len(old_names):
+                stop = bisect_left(expiries, old_expiries[at], start)
+            elif chunk < len(self._bound_names):
+                bound = self._bound_expiries[chunk]
+                equal = bisect_left(expiries, bound, start), bisect_right(expiries, bound, start)
+                stop = bisect_left(names, self._bound_names[chunk], *equal)
+            else:
+                stop = len(names)
+            self._names[chunk] = old_names[:at] + names[start:stop] + old_names[at:]
+            old_expiries[at:at] = array("q", expiries[start:stop])
+            if len(old_expiries) > CHUNK_MAX:
+                self._split(chunk)
+            start = stop
 
     def replace_name(self, expiry: int, name: bytes) -> None:
         """Replace a key name in the index with ``name``, an equal copy at a new address.
 
         The old ``bytes`` object can then be freed, which defragments memory.
         """
+        self._file_entries()
         chunk = self._chunk_of(expiry, name)
         names = self._names[chunk]
         at = names.index(name, bisect_left(self._expiries[chunk], expiry))
@@ -112,6 +143,7 @@ class ExpiryIndex:
         Return the old objects for the caller to free, or an empty tuple if ``first`` is past the
         last chunk.
         """
+        self._file_entries()
         originals: list[object] = []
         for chunk in range(first, min(first + count, len(self._names))):
             names, expiries = self._names[chunk], self._expiries[chunk]
@@ -126,6 +158,7 @@ class ExpiryIndex:
         return tuple(originals)
 
     def _split(self, chunk: int) -> None:
+        """Cut a chunk in halves, until no part is too long."""
         names, expiries = [*self._names[chunk]], self._expiries[chunk]
         half = len(names) // 2
         # Lookups choose a chunk by (expiry, name), but inside a chunk the keys with equal expiry
@@ -136,6 +169,9 @@ class ExpiryIndex:
         self._expiries[chunk : chunk + 1] = expiries[:half], expiries[half:]
         self._bound_names.insert(chunk, names[half])
         self._bound_expiries.insert(chunk, expiries[half])
+        for part in (chunk + 1, chunk):
+            if len(self._names[part]) > CHUNK_MAX:
+                self._split(part)
 
     def _merge(self, chunk: int) -> None:
         """Join a chunk and the next one."""
@@ -175,6 +211,7 @@ class ExpiryIndex:
     # ---- Queries ----
 
     def __iter__(self) -> Iterator[bytes]:
+        self._file_entries()
         return chain.from_iterable(self._names)
 
     def between(self, low: int, high: int, *, reverse: bool = False) -> Iterator[Entry]:
@@ -182,6 +219,7 @@ class ExpiryIndex:
 
         The caller must not change the index while it iterates.
         """
+        self._file_entries()
         bounds = self._bound_expiries
         chunks = range(bisect_left(bounds, low), bisect_right(bounds, high) + 1)
         for chunk in reversed(chunks) if reverse else chunks:
@@ -195,6 +233,7 @@ class ExpiryIndex:
 
     def draw(self, count: int, uniform: Callable[[], float]) -> list[bytes]:
         """Return ``count`` random keys. The index must not be empty. ``uniform`` yields [0, 1)."""
+        self._file_entries()
         # The keys are stored in chunks of different lengths. To make all keys equally likely, pick
         # a random chunk and a random offset, and retry if the offset is past that chunk's end.
         chunks, slots, drawn = self._names, min(self.count, CHUNK_MAX), list[bytes]()
@@ -209,7 +248,7 @@ class ExpiryIndex:
         """Return about ``count`` evenly spaced expiries. Any thread may call this without a lock."""
         step = self.count // count + 1
         chunk_step = step // _LOADED_CHUNK + 1
-        found: list[int] = []
+        found = [*self._unfiled.values()][step // 2 :: step]
         at = step // 2
         for expiries in self._expiries[chunk_step // 2 :: chunk_step]:
             if chunk_step > 1:

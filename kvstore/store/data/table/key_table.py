@@ -264,15 +264,7 @@ class KeyTable:
             if record[0] >= TEXT:
                 self._forget_value(key, record)
         if old_expiry != expiry:
-            if old_expiry:
-                key = self.expiries.remove(old_expiry, key)
-            elif old is not None and len(self.shards) > 1:
-                # To save memory, the dict and the expiry index should share one ``key`` object.
-                # Assigning to an existing entry would keep the dict's old object, so delete the
-                # entry first.
-                del shard[key]
-            if expiry:
-                self.expiries.add(expiry, key)
+            self.move_expiry(key, old_expiry, expiry)
         if not isinstance(value, bytes):
             kind, value = TEXT, value.encode("latin-1")
             self.text_count += 1
@@ -289,6 +281,20 @@ class KeyTable:
             self.count_new_key(key)
         return old
 
+    def move_expiry(self, key: bytes, old_expiry: int, expiry: int) -> None:
+        """Update the index for a key's new expiry; 0 is none. The caller then stores the record."""
+        if old_expiry and expiry:
+            self.expiries.move(old_expiry, expiry, key)
+        elif old_expiry:
+            self.expiries.remove(old_expiry, key)
+        else:
+            if len(self.shards) > 1:
+                # To save memory, the dict and the expiry index should share one ``key`` object.
+                # Assigning to an existing entry would keep the dict's old object, so delete the
+                # entry first.
+                self.shard_at[crc32(key) >> SHARD_SHIFT].pop(key, None)
+            self.expiries.add(expiry, key)
+
     def put_names(self, names: Sequence[bytes]) -> None:
         """Add placeholder keys with empty values, several times as fast as ``put`` would.
 
@@ -304,7 +310,7 @@ class KeyTable:
         self._scan_order = None
 
     def remove_name(self, key: bytes) -> None:
-        """Remove a placeholder key that ``put_names`` added. It must still have no value."""
+        """Remove a key from its shard alone, such as a placeholder that ``put_names`` added."""
         del self.shard_at[crc32(key) >> SHARD_SHIFT][key]
         self.count -= 1
         if self._scan_order is not None and not self._scan_order.touch(key, is_new=False):
@@ -329,15 +335,13 @@ class KeyTable:
 
     def pop(self, key: bytes) -> Row:
         """Remove a key, which must exist, and return its (key, version, expiry, value)."""
-        record = self.shard_at[crc32(key) >> SHARD_SHIFT].pop(key)
+        record = self.shard_at[crc32(key) >> SHARD_SHIFT][key]
         row = self.decode(key, record)
         if record[0] >= TEXT:
             self._forget_value(key, record)
         if row[2]:
             self.expiries.remove(row[2], key)
-        self.count -= 1
-        if self._scan_order is not None and not self._scan_order.touch(key, is_new=False):
-            self._scan_order = None
+        self.remove_name(key)
         return row
 
     def _forget_value(self, key: bytes, record: bytes) -> None:

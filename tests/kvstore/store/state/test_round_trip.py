@@ -16,6 +16,7 @@ import pytest
 from kvstore.node.persistence.state_db import StateDb
 from kvstore.node.persistence.state_machine import StoreMachine
 from kvstore.protocol.batch_tag import BatchTag
+from kvstore.store.data.table.expiry_index import ExpiryIndex
 from kvstore.store.state.entry_payload import Envelope, encode_batch
 from kvstore.store.state.local.local_state import LocalState
 from kvstore.store.state.store import KeyValueStore
@@ -42,6 +43,8 @@ SKIPPED = {name for names in NOT_SAVED.values() for name in names.split()}
 
 
 def fields_of(thing):
+    if isinstance(thing, ExpiryIndex):  # Equal entries may be filed in different ways.
+        return {"count": thing.count, "entries": [*thing.between(-(2**63), 2**63)]}
     slots = [name for cls in type(thing).__mro__ for name in getattr(cls, "__slots__", ())]
     return {name: getattr(thing, name) for name in (*getattr(thing, "__dict__", ()), *slots)}
 

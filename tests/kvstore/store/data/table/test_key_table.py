@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.store.data.engine import blocks, keyspace
 from kvstore.store.data.table import key_table, lazy_free
-from kvstore.store.data.table.expiry_index import CHUNK_MAX
+from kvstore.store.data.table.expiry_index import CHUNK_MAX, UNFILED_MAX, ExpiryIndex
 from kvstore.store.data.table.key_table import SHARDS, KeyTable, Row
 from kvstore.store.data.table.record_hashes import record_hash
 from kvstore.store.data.table.records import EMBEDDED_BYTES_MAX
@@ -73,6 +73,26 @@ def test_key_table_behaves_like_a_dict_through_growth_shrinking_and_reload(seed:
             table = KeyTable()
             total, _ = table.load(model.values(), (), lambda *_: None)
             assert total == sum(record_hash(k, v, n, ms) for k, n, ms, v in model.values())
+
+
+@pytest.mark.parametrize("spread", [1, 3, 1000])
+def test_expiry_index_files_new_entries_in_order_however_many_share_an_expiry(spread: int) -> None:
+    rng, index, model = Random(spread), ExpiryIndex(), dict[bytes, int]()
+    for step in range(1, 4001):
+        name, expiry = b"%d" % rng.randrange(1500), step // 700 + rng.randrange(spread) + 1
+        if name not in model:
+            index.add(expiry, name)
+        elif rng.random() < 0.2:
+            index.remove(model.pop(name), name)
+            continue
+        else:
+            index.move(model[name], expiry, name)
+        model[name] = expiry
+        assert len(index._unfiled) <= UNFILED_MAX
+
+    assert [*index.between(0, 2**62)] == sorted(zip(model.values(), model, strict=True))
+    assert index.count == len(model)
+    assert max(map(len, index._names)) <= CHUNK_MAX
 
 
 def large_store(count: int, expiry: int = NOW + 5) -> KeyValueStore:
