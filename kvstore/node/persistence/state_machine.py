@@ -91,19 +91,16 @@ class _EntryInProgress:
         Returns True if the entry is finished, and False if the time ran out first.
         """
         slow_log = local.slow_log
-        clock, times = slow_log.clock, slow_log.command_times
-        now_s, slow_s = clock.now_s(), slow_log.slower_than_s
+        read_clock, latest_s = slow_log.clock.now_s, slow_log.command_times.latest_s
+        now_s, slow_s = read_clock(), slow_log.slower_than_s
         # After each command, the loop must check whether the command was slow, and whether
         # ``until_s`` has passed. ``next_check_s`` is the earliest time at which either can happen.
         # Until then, the loop skips both checks.
         next_check_s = min(until_s, now_s + slow_s)
         for result in self._steps:
             self.results.append(result)
-            before_s, now_s = now_s, clock.now_s()
-            name, took_s = local.applied_command[0], now_s - before_s
-            times.update_mean(name, took_s)
-            times.applied_s[name] += took_s
-            times.counts[name] += 1
+            before_s, now_s = now_s, read_clock()
+            latest_s[local.applied_command[0]].append(took_s := now_s - before_s)
             if now_s >= next_check_s:
                 if took_s >= slow_s:
                     slow_log.record(took_s, [local.applied_command], index=self._index)
@@ -167,6 +164,7 @@ class StoreMachine(StateMachine):
             self.store.context.events = changes.events if changes.event_classes else None
             due = self.saves.until_overdue(entries) if self.disk.is_tight else entries
             applied = self._apply_locked(changes.track(due))
+            self.slow_log.command_times.settle_latest()
         if applied:
             changes.term = entries[len(applied) - 1].term
             changes.is_new_term = changes.term > self._applied_term

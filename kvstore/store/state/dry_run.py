@@ -38,6 +38,9 @@ from kvstore.version import COMMAND_REVISIONS_LEVEL
 # A write is assumed to add at most this many times its own size to the data. The exceptions are
 # commands such as COPY, which have the flag ``amplifies``.
 _GROWTH_FACTOR: Final = 8
+# ``queued_commands_size_bound`` counts a command's arguments as its log entry does, and adds 32
+# bytes. The shortest command takes 10 bytes in an EXEC.
+_BOUND_PER_ENTRY_BYTE: Final = 5
 
 _WRITES: Final = {
     spec.name.encode(): COMMAND_FUNCTIONS[spec.name]
@@ -59,6 +62,17 @@ def needs_dry_run(commands: Sequence[Argv], headroom_bytes: int) -> bool:
     return _GROWTH_FACTOR * queued_commands_size_bound(commands) > headroom_bytes or any(
         argv[0].upper() in _AMPLIFYING for argv in commands
     )
+
+
+def surely_fits(commands: Sequence[Write], entry_bytes: int, headroom_bytes: int) -> bool:
+    """Return True if the size of a transaction's log entry shows that it needs no dry run.
+
+    This saves measuring each command. If it is True, then so is ``only_first_may_not_fit``.
+    """
+    for _, argv in commands:
+        if argv[0].upper() in _AMPLIFYING:
+            return False
+    return _GROWTH_FACTOR * _BOUND_PER_ENTRY_BYTE * entry_bytes <= headroom_bytes
 
 
 def only_first_may_not_fit(keys: Keyspace, writes: Sequence[Write]) -> bool:

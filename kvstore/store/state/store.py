@@ -88,7 +88,12 @@ from kvstore.store.data.engine.execution_context import (
 from kvstore.store.data.engine.keyspace import Keyspace
 from kvstore.store.data.table.lazy_free import STEP_ITEMS
 from kvstore.store.state.batch_sessions import KeptReply, encode_kept
-from kvstore.store.state.dry_run import check_transaction, is_write_on_keys, only_first_may_not_fit
+from kvstore.store.state.dry_run import (
+    check_transaction,
+    is_write_on_keys,
+    only_first_may_not_fit,
+    surely_fits,
+)
 from kvstore.store.state.entry_payload import (
     NO_ENVELOPE,
     Envelope,
@@ -129,7 +134,7 @@ from kvstore.store.state.system_keys import (
     USER,
     SystemKeyspace,
 )
-from kvstore.store.state.transactions import Watched, decode_exec, sets_cas_expiry
+from kvstore.store.state.transactions import ReadVersion, Watched, decode_exec, sets_cas_expiry
 from kvstore.store.state.unacked_pops import UnackedPopTable
 from kvstore.version import (
     ACL_REVISION_LEVEL,
@@ -479,6 +484,7 @@ class KeyValueStore:
         now_ms = self._advance_time(now_ms)
         keys, context, local = self.keys, self.context, self.local
         self._blocks.memory_guard.bytes_max = payload_memory_limit(data)
+        local.entry_bytes = len(data)
         # ``cluster_level`` can't change during this loop, because the LEVEL command that raises it
         # is always alone in its entry.
         is_level_1 = self.cluster_level.level == 1
@@ -495,10 +501,12 @@ class KeyValueStore:
                     reply = StaleAdmissionError()
                 elif self.migration is not None and _changes_keys(argv, function):
                     reply = _reply_during_migration(argv, self.migration)
-                elif envelope is NO_ENVELOPE and function is not None:
-                    reply = function(keys, argv)
-                else:
+                elif envelope is not NO_ENVELOPE:
                     reply = self._execute_command(envelope, argv, function)
+                elif function is None:
+                    reply = self._execute_store_command(keys, argv)
+                else:
+                    reply = function(keys, argv)
             except KVError as error:
                 require_known_command(argv, error)
                 reply = without_traceback(error)
@@ -567,13 +575,19 @@ class KeyValueStore:
         """
         keys = self.databases[envelope.database]
         if function is None:
-            name = argv[0].upper()
-            function = self._table_commands.get(name) or partial(_STORE_COMMANDS[name], self)
+            function = self._execute_store_command
         if envelope.session_tag is not None:
             function = partial(self._execute_in_session, envelope.session_tag, function)
         if envelope.batch_tag is not None:
             return self._execute_in_batch(envelope.batch_tag, function, keys, argv)
         return function(keys, argv)
+
+    def _execute_store_command(self, keys: Keyspace, argv: Argv) -> Reply:
+        """Execute a command that the store implements itself."""
+        name = argv[0].upper()
+        if name in _STORE_COMMANDS:
+            return _STORE_COMMANDS[name](self, keys, argv)
+        return self._table_commands[name](keys, argv)
 
     def _execute_transaction(self, keys: Keyspace, argv: Argv) -> Reply:
         """Execute an EXEC, and return the replies of its commands.
@@ -586,19 +600,8 @@ class KeyValueStore:
         log entry.
         """
         transaction, context = decode_exec(argv), self.context
-        if transaction.read_version not in (None, (context.revision, context.now_ms)):
-            return None
-        answered = [argv[1] for _, argv in transaction.commands if argv[0] == b"ANSWER"]
-        if answered and len(self.forwarded_scripts.keys() & answered) < len(answered):
-            # This EXEC answers a forwarded script request that is no longer waiting, or answers one
-            # request twice. So a script may have run twice. Discard the whole EXEC, because its
-            # other scripts may have seen the effects of both runs.
-            return None
-        if transaction.read_version and self._has_refused_tag(transaction.commands):
-            # This EXEC holds the writes of one or more scripts. The client of one of these scripts
-            # has since retried at another node, so that script must not take effect here. The
-            # remaining scripts may have read its writes. So discard the whole EXEC, and let them
-            # run again.
+        read_version, commands = transaction.read_version, transaction.commands
+        if read_version and self._must_discard_scripts(read_version, commands):
             return None
         # The writes of several scripts are logged as EXECs inside an outer EXEC. Each inner EXEC
         # counts as a separate write, and so advances the write counter.
@@ -607,21 +610,38 @@ class KeyValueStore:
             return None
         guard = self._blocks.memory_guard
         bytes_max = guard.bytes_max
-        is_write = bytes_max and context.if_expired == "delete"
-        if not is_write or self.cluster_level.level < ATOMIC_REFUSALS_LEVEL:
-            return self._execute_queued(transaction.commands)
-        writes = [
-            each for each in self._unanswered(transaction.commands) if is_write_on_keys(each[1])
-        ]
+        if (
+            not bytes_max
+            or context.if_expired != "delete"
+            or context.level < ATOMIC_REFUSALS_LEVEL
+            or surely_fits(commands, self.local.entry_bytes, bytes_max - self.keys.data_bytes)
+        ):
+            return self._execute_queued(commands)
+        writes = [each for each in self._unanswered(commands) if is_write_on_keys(each[1])]
         if not only_first_may_not_fit(self.keys, writes):
             check_transaction(self.keys, writes)
             # The whole transaction fits in memory. Turn the limit off (0), so that no command is
             # refused halfway through.
             guard.bytes_max = 0
         try:
-            return self._execute_queued(transaction.commands)
+            return self._execute_queued(commands)
         finally:
             guard.bytes_max = bytes_max
+
+    def _must_discard_scripts(self, read_version: ReadVersion, commands: Sequence[Write]) -> bool:
+        """Return whether an EXEC with the writes of scripts must do nothing.
+
+        It is discarded as a whole, because each script may have read what the others wrote.
+        """
+        if read_version != (self.context.revision, self.context.now_ms):
+            return True
+        answered = [argv[1] for _, argv in commands if argv[0] == b"ANSWER"]
+        if answered and len(self.forwarded_scripts.keys() & answered) < len(answered):
+            # This EXEC answers a forwarded script request that is no longer waiting, or answers one
+            # request twice. So a script may have run twice.
+            return True
+        # If a script's client has since retried at another node, it must not take effect here.
+        return self._has_refused_tag(commands)
 
     @property
     def watch_position(self) -> int | None:
@@ -688,12 +708,17 @@ class KeyValueStore:
         replies: list[Reply] = []
         local, context = self.local, self.context
         has_own_revisions = context.level >= COMMAND_REVISIONS_LEVEL
-        clock = local.slow_log.clock.now_s
-        times_s = [clock()]
+        index = self.applied_index + 1 if context.if_expired == "delete" else 0
+        slow_log = local.slow_log
+        times, read_clock = slow_log.command_times, slow_log.clock.now_s
+        totals_s = times.applied_s if index else times.totals_s
+        now_s = read_clock()
         previous: Argv = ()
+        reply: Reply
         for envelope, command in commands:
+            name = command[0]
             if has_own_revisions and not (
-                command[0] == b"SET"
+                name == b"SET"
                 and sets_cas_expiry(previous, command, is_in_session=bool(envelope.session_tag))
             ):
                 context.next_revision = context.revision + 1
@@ -701,19 +726,19 @@ class KeyValueStore:
             try:
                 function = find_handler(command)
                 if envelope is NO_ENVELOPE and function is not None:
-                    replies.append(function(self.keys, command))
+                    reply = function(self.keys, command)
                 else:
-                    replies.append(self._execute_command(envelope, command, function))
+                    reply = self._execute_command(envelope, command, function)
             except KVError as error:
-                replies.append(self._error_as_reply(command, error))
-            times_s.append(clock())
+                reply = self._error_as_reply(command, error)
+            replies.append(reply)
+            before_s, now_s = now_s, read_clock()
+            totals_s[name] += (took_s := now_s - before_s)
+            times.counts[name] += 1
+            if took_s >= slow_log.slower_than_s:
+                slow_log.record(took_s, [command], index=index)
             if local.write_observers and local.touched:
-                local.notify_command(
-                    self.applied_index + 1, envelope.database, command, replies[-1]
-                )
-        is_in_log = context.if_expired == "delete"
-        index = self.applied_index + 1 if is_in_log else 0
-        local.slow_log.record_transaction(commands, times_s, index)
+                local.notify_command(self.applied_index + 1, envelope.database, command, reply)
         return replies
 
     def _error_as_reply(self, argv: Argv, error: KVError) -> KVError:

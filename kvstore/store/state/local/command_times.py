@@ -30,6 +30,8 @@ class CommandTimes:
         self.applied_s: defaultdict[bytes, float] = defaultdict(float)  # for commands in the log
         # How many executions ``totals_s`` and ``applied_s`` cover together.
         self.counts: defaultdict[bytes, int] = defaultdict(int)
+        # The time of each command that the running call of ``StoreMachine.apply`` has executed.
+        self.latest_s: defaultdict[bytes, list[float]] = defaultdict(list)
         # Whether ``take`` returns the times in ``applied_s``. Every node applies the same commands,
         # so only the primary counts them as its load.
         self.counts_applied = True
@@ -44,10 +46,20 @@ class CommandTimes:
         # called since.
         self._unchanged_since_s: dict[tuple[bytes, float], float] = {}
 
-    def update_mean(self, name: bytes, took_s: float) -> None:
+    def update_mean(self, name: bytes, took_s: float, count: int = 1) -> None:
+        """Update a command's moving average for ``count`` calls that took ``took_s`` each."""
         mean_s = self.means_s.get(name, took_s)
         weight = MEAN_WEIGHT if mean_s < LONG_MEAN_S else LONG_MEAN_WEIGHT
-        self.means_s[name] = mean_s + (took_s - mean_s) * weight
+        self.means_s[name] = took_s + (mean_s - took_s) * (1 - weight) ** count
+
+    def settle_latest(self) -> None:
+        """Add the times in ``latest_s`` to the totals and the averages."""
+        while self.latest_s:
+            name, times_s = self.latest_s.popitem()
+            total_s, count = sum(times_s), len(times_s)
+            self.applied_s[name] += total_s
+            self.counts[name] += count
+            self.update_mean(name, total_s / count, count)
 
     def expire_means(self, now_s: float) -> None:
         """Drop the average execution time of each command that has not been called for a while.

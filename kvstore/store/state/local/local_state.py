@@ -52,6 +52,7 @@ class LocalState(LocalKeyState):
         self.slow_log = SlowLog()
         # The command whose result ``apply_steps`` has just yielded.
         self.applied_command: Argv = ()
+        self.entry_bytes = 0  # the size of the log entry that is being applied
         # The size limit for the replies that are stored for retries of ``ONCE BATCH``. It is
         # derived from --max-memory.
         self.kept_replies_bytes_max = math.inf

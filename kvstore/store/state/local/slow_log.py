@@ -11,7 +11,6 @@ import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from operator import sub
 from typing import Final
 
 from kvstore.protocol.replies import Argv
@@ -158,21 +157,6 @@ class SlowLog:
                 for entry in due:
                     if not entry.address and entry.args[: len(args)] == args:
                         entry.address, entry.client_name = address, client_name
-
-    def record_transaction(
-        self, writes: Iterable[tuple[object, Argv]], times_s: Sequence[float], index: int = 0
-    ) -> None:
-        """Record the execution time of each command of a transaction.
-
-        ``times_s`` holds the start time, followed by the time at which each command ended.
-        """
-        times = self.command_times
-        totals_s, counts = times.applied_s if index else times.totals_s, times.counts
-        for (_, argv), took_s in zip(writes, map(sub, times_s[1:], times_s), strict=True):
-            totals_s[argv[0]] += took_s
-            counts[argv[0]] += 1
-            if took_s >= self.slower_than_s:
-                self.record(took_s, [argv], index=index)
 
 
 def merge_slow_logs(

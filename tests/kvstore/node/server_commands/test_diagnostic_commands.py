@@ -18,12 +18,15 @@ from kvstore.protocol.parser import quoted
 from kvstore.protocol.replies import Argv
 from kvstore.store.state.entry_payload import NO_ENVELOPE
 from kvstore.store.state.local.slow_log import SlowLog
+from kvstore.store.state.store import KeyValueStore
 from kvstore.store.state.transactions import encode_exec
 from raft.core.entries import Entry
+from raft.util.clock import Clock
 from tests.raft.support.clock import SteppedClock
 from tests.raft.support.waits import WAIT_TIMEOUT_S, in_thread
 from tests.support.in_process.prompt_node import PromptNode, RawClient, client_of
 from tests.support.processes.cluster import eventually
+from tests.support.states import write
 
 
 @pytest.mark.parametrize(
@@ -200,10 +203,12 @@ def test_slowlog_shows_the_commands_of_a_transaction_instead_of_exec(server: TCP
 
 
 def test_slowlog_omits_the_fast_commands_of_a_slow_transaction() -> None:
-    log, writes = SlowLog(), [(NO_ENVELOPE, [b"SET", b"%d" % number, b"v"]) for number in range(3)]
-    log.slower_than_s = 2.0
+    store = KeyValueStore()
+    writes = [(NO_ENVELOPE, [b"SET", b"%d" % each, b"v"]) for each in range(3)]
+    log = store.local.slow_log
+    log.clock, log.slower_than_s = Clock(iter([10.0, 11.0, 13.5, 15.0]).__next__), 2.0
 
-    log.record_transaction(writes, [10.0, 11.0, 13.5, 15.0])
+    write(store, *encode_exec(writes))
     log.record(5.0, [encode_exec(writes)])
 
     assert [(entry.args[1], entry.duration_us) for entry in log.entries] == [(b"1", 2_500_000)]
