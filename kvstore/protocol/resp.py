@@ -39,7 +39,7 @@ from kvstore.errors import (
     request_memory_error,
 )
 from kvstore.protocol.arguments import parse_canonical_int
-from kvstore.protocol.fast_path import BULK_HEADER, parse_fast_path
+from kvstore.protocol.fast_path import ARG_BYTES_MAX, BULK_HEADER, parse_fast_path
 from kvstore.protocol.inline import LINE_BYTES_MAX, UNBALANCED_QUOTES, inline_arguments
 from kvstore.protocol.limits import BULK_BYTES_MAX, SMALL_REQUEST_BYTES, compute_room_bytes
 from kvstore.protocol.parser import ParsedRequest, Parser
@@ -85,6 +85,7 @@ def _find_header_end(buffer: bytes, at: int, what: str) -> int:
 _ARGC_ALWAYS_ALLOWED: Final = 1024
 # The array headers that the fast scanner (``_scan_short_requests``) knows; see also BULK_HEADER.
 _ARGC = {b"*%d" % argc: argc for argc in range(1, _ARGC_ALWAYS_ALLOWED + 1)}
+_BULK_HEADERS: Final = tuple(BULK_HEADER.values())  # by length
 _SPLIT_BYTES_MAX: Final = 2 * LINE_BYTES_MAX
 
 
@@ -267,7 +268,8 @@ def _scan_short_requests(parts: list[bytes], items: list[ParsedRequest] | list[l
         argv = parts[begin + 2 : end : 2]
         at = begin + 1
         for arg in argv:
-            if parts[at] != (BULK_HEADER.get(len(arg)) or b"$%d" % len(arg)):
+            size = len(arg)
+            if parts[at] != (_BULK_HEADERS[size] if size <= ARG_BYTES_MAX else b"$%d" % size):
                 return begin
             at += 2
         items.append(argv)

@@ -30,7 +30,7 @@ def send_without_blocking(sock: socket.socket, data: bytes) -> int:
         return send_nonblocking_macos(sock, data)
     if _libc_send is None:
         return socket.socket.send(sock, data, DONT_WAIT)
-    sent: int = _libc_send(sock.fileno(), data, len(data), DONT_WAIT)
+    sent: int = _libc_send(sock.fileno(), data, ctypes.c_size_t(len(data)), DONT_WAIT)
     if sent < 0:
         raise _last_os_error()
     return sent
@@ -62,7 +62,7 @@ def write_without_blocking(fd: int, data: bytes) -> None:
     """Write a few bytes to a non-blocking eventfd or pipe. Raises OSError."""
     if _libc_write is None:
         os.write(fd, data)
-    elif _libc_write(fd, data, len(data)) < 0:
+    elif _libc_write(fd, data, ctypes.c_size_t(len(data))) < 0:
         raise _last_os_error()
 
 
@@ -73,7 +73,8 @@ class ReceiveBuffer:
         self._bytes_max = bytes_max
         buffer = bytearray(bytes_max)
         self._view = memoryview(buffer)
-        self._c_buffer = (ctypes.c_char * bytes_max).from_buffer(buffer)
+        self._c_buffer = ctypes.byref((ctypes.c_char * bytes_max).from_buffer(buffer))
+        self._c_size = ctypes.c_size_t(bytes_max)
 
     def receive_now(self, sock: socket.socket) -> bytes:
         """The bytes that have arrived; b"" at the end.
@@ -82,7 +83,7 @@ class ReceiveBuffer:
         """
         if _libc_recv is None:
             return socket.socket.recv(sock, self._bytes_max, DONT_WAIT)
-        count = _libc_recv(sock.fileno(), self._c_buffer, self._bytes_max, DONT_WAIT)
+        count = _libc_recv(sock.fileno(), self._c_buffer, self._c_size, DONT_WAIT)
         if count < 0:
             raise _last_os_error()
         return self._view[:count].tobytes()
@@ -185,16 +186,19 @@ def load_durable_pwrite() -> Callable[[int, bytes, int], int] | None:
     return write
 
 
-def _load(name: str, *, has_flags: bool = True) -> Callable[..., int] | None:
+def _load(name: str) -> Callable[..., int] | None:
+    """Return a function of the C library that keeps the GIL, and returns a ``ssize_t``.
+
+    It has no ``argtypes``, which would double the cost of a call. So pass sizes as ``c_size_t``.
+    """
     try:
         call = getattr(ctypes.PyDLL(None, use_errno=True), name)
     except (OSError, AttributeError):
         return None  # callers fall back on Python's own, slower calls
-    call.argtypes = (ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t) + (ctypes.c_int,) * has_flags
     call.restype = ctypes.c_ssize_t
     return cast(Callable[..., int], call)
 
 
 _libc_send = _load("send")
 _libc_recv = _load("recv")
-_libc_write = _load("write", has_flags=False)
+_libc_write = _load("write")

@@ -13,10 +13,11 @@ split.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import cache
-from itertools import islice, repeat
+from itertools import islice
 from operator import attrgetter
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, cast
 
 from kvstore.errors import KVError
 from kvstore.node.client_state.client import Client
@@ -37,7 +38,7 @@ from kvstore.node.execution.request import (
     Watch,
 )
 from kvstore.node.execution.request_cost import ARGUMENT_S, SIMPLE_COMMAND_S, command_cost_s
-from kvstore.node.persistence.rewrites import is_swap
+from kvstore.node.persistence.rewrites import can_rewrite_all, is_swap
 from kvstore.protocol.command import Command
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.parser import ParsedRequest
@@ -153,7 +154,8 @@ def unfinished_multi_length(items: Sequence[ParsedRequest]) -> int:
     return 0
 
 
-class _GroupingTraits(NamedTuple):
+@dataclass(slots=True)
+class _GroupingTraits:
     """The properties of a command or transaction that decide what it can be grouped with."""
 
     kind: RequestKind | None  # None if the command must execute alone.
@@ -194,6 +196,7 @@ class _RequestBuilder:
         self._check = check_request if is_available else admit
         self._exempt = find_exempt_specs(client) if is_available else ()
         self._may_inline_transactions = _may_inline_transactions(client)
+        self._is_disk_tight = not can_rewrite_all(client.service.machine.disk.last)
         self._split_points = client.service.blocked_clients.pipeline_splitter(client.database)
         self._first_spec = first
         self._count = 0  # The number of items consumed so far.
@@ -363,7 +366,9 @@ class _RequestBuilder:
         if not specs or size_bytes > COMMANDS_BYTES_MAX:
             return False
         transaction = PipelinedTransaction(client, specs, items[self._count : at + 1])
-        if client.service.rewrite_error(zip(repeat(client.database), transaction.argvs)):
+        if self._is_disk_tight and client.service.rewrite_error(
+            transaction.commands_with_databases()
+        ):
             return False
         traits = _GroupingTraits(
             transaction.kind, is_long and transaction.kind == "read", excludes_scripts

@@ -128,8 +128,8 @@ def _read(
         times = machine.slow_log.command_times
         times.totals_s[argv[0]] += took_s
         times.counts[argv[0]] += len(results)
-        if len(commands) == 1:
-            _log_if_slow(request, argv, took_s)
+        if len(commands) == 1 and took_s >= machine.slow_log.slower_than_s:
+            _log_slow_read(request, argv, took_s)
     return is_done
 
 
@@ -190,7 +190,8 @@ def _bulk_lookup(
 def _timed_commands(request: Request, commands: Iterable[Argv], until_s: float) -> Iterator[Argv]:
     """Yield a request's commands until ``until_s``, timing each for the slow log."""
     service = request.client.service
-    clock, times = service.clock, service.machine.slow_log.command_times
+    clock, slow_log = service.clock, service.machine.slow_log
+    times = slow_log.command_times
     now_s = clock.now_s()
     for argv in commands:
         began_s = now_s
@@ -200,15 +201,14 @@ def _timed_commands(request: Request, commands: Iterable[Argv], until_s: float) 
         # it does after a large reply.
         finally:
             now_s = clock.now_s()
-            times.totals_s[argv[0]] += now_s - began_s
+            times.totals_s[argv[0]] += (took_s := now_s - began_s)
             times.counts[argv[0]] += 1
-            _log_if_slow(request, argv, now_s - began_s)
+            if took_s >= slow_log.slower_than_s:
+                _log_slow_read(request, argv, took_s)
         if now_s > until_s:
             return
 
 
-def _log_if_slow(request: Request, argv: Argv, took_s: float) -> None:
+def _log_slow_read(request: Request, argv: Argv, took_s: float) -> None:
     client = request.client
-    slow_log = client.service.machine.slow_log
-    if took_s >= slow_log.slower_than_s:
-        slow_log.record(took_s, [argv], client.socket.address, client.name)
+    client.service.machine.slow_log.record(took_s, [argv], client.socket.address, client.name)

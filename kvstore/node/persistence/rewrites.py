@@ -41,8 +41,8 @@ def rewrite_error(
     Otherwise return None. ``commands`` are the (database number, arguments) pairs of one atomic
     write.
     """
-    if disk.state_bytes + disk.unsaved_bytes <= disk.rewrite_bytes_max:
-        return None  # the common case: even rewriting the whole data set would fit on the disk
+    if can_rewrite_all(disk):
+        return None
     size_bytes = _rewritten_bytes({keys.number: keys for keys in store.databases}, commands)
     if size_bytes <= max(disk.rewrite_bytes_max, 2 * disk.unsaved_bytes_max):
         return None
@@ -50,6 +50,11 @@ def rewrite_error(
         f"this would change {format_bytes(size_bytes)} of values at once, and the disk has too "
         "little free space to save them. Change fewer keys at a time, delete some, or enlarge it"
     )
+
+
+def can_rewrite_all(disk: Disk) -> bool:
+    """Whether the disk has room to save a change of the whole data set, as it usually does."""
+    return disk.state_bytes + disk.unsaved_bytes <= disk.rewrite_bytes_max
 
 
 def is_swap(spec: CommandSpec, argv: Argv) -> bool:

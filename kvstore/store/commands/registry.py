@@ -15,7 +15,7 @@ from types import MappingProxyType
 from typing import Final, Literal
 
 from kvstore.errors import BadRequestError
-from kvstore.protocol.arguments import matches_arity, printable, wrong_arity
+from kvstore.protocol.arguments import printable, wrong_arity
 from kvstore.protocol.command import Command, inner_command
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS, validate_eval_numkeys
@@ -78,8 +78,8 @@ def lookup(argv: Argv) -> CommandSpec:
     spec = SPECS_BY_NAME.get(argv[0]) or SPECS_BY_NAME.get(argv[0].upper())
     if spec is None:
         raise BadRequestError(_unknown_command_text(argv))
-    # The first test is the common case, and saves a call.
-    if len(argv) != spec.arity and not matches_arity(spec.arity, argv):
+    # This is the check of ``matches_arity``, inlined to save a function call.
+    if len(argv) != spec.arity and not 0 < -spec.arity <= len(argv):
         raise wrong_arity(spec.name)
     return spec
 
@@ -182,8 +182,10 @@ def wait_ms(argv: Argv) -> int | None:
 
 def has_absolute_expiry(argv: Argv) -> bool:
     """Whether a validated write gives an expiry as Unix time, rather than as a TTL."""
-    argv = unwrap_session(argv)
-    is_absolute = lookup(argv).has_absolute_expiry
+    spec = argv.spec if type(argv) is Command else lookup(argv)
+    if spec.name == "SESSION":
+        spec = lookup(argv := unwrap_session(argv))
+    is_absolute = spec.has_absolute_expiry
     return is_absolute is not None and is_absolute(argv)
 
 

@@ -300,11 +300,15 @@ def pack_into_entries(
     if len(payload) <= SHARED_ENTRY_BYTES_MAX or len(writes) == 1:  # the common case
         yield payload, writes
         return
+    # The header counts too, because the node that proposes a larger entry has to decode it again.
+    bytes_max = (
+        SHARED_ENTRY_BYTES_MAX - _USER_AT - _USER_LENGTH_BYTES - len(user) - _MEMORY_LIMIT_BYTES
+    )
     begin = size_bytes = 0
     for end, (_, argv) in enumerate(writes):
         command_bytes = 4 + 4 * len(argv) + sum(map(len, argv))
         size_bytes += command_bytes
-        if size_bytes > SHARED_ENTRY_BYTES_MAX and end > begin:
+        if size_bytes > bytes_max and end > begin:
             yield encode(writes[begin:end]), writes[begin:end]
             begin, size_bytes = end, command_bytes
     rest = writes[begin:]
