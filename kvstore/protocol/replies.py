@@ -34,6 +34,7 @@ class Verbatim(str):
 
 
 OK: Final = SimpleString("OK")
+QUEUED: Final = SimpleString("QUEUED")
 
 # Once a pipeline's replies reach this size, they are sent before more are built. A short pipeline
 # can ask for gigabytes.

@@ -47,6 +47,7 @@ from kvstore.protocol.replies import (
     ARRAY_TYPES,
     BULK_ITEMS_MIN,
     OK,
+    QUEUED,
     REPLIES_BYTES_MAX,
     ChunkedBytes,
     ChunkedList,
@@ -342,7 +343,7 @@ def encode_short_replies(results: Sequence[tuple[Reply, int]], protocol: int) ->
             left_bytes -= len(reply)
             parts.append(b"$%d\r\n%b\r\n" % (len(reply), reply))
         elif type(reply) is SimpleString:
-            parts.append(b"+%b\r\n" % reply.encode())
+            parts.append(b"+QUEUED\r\n" if reply is QUEUED else b"+%b\r\n" % reply.encode())
         elif reply is None:
             parts.append(_NULLS[protocol])
         elif type(reply) is EncodedReply and len(reply.data) <= left_bytes:

@@ -409,7 +409,10 @@ def _both(first: _ClientTest, second: _ClientTest) -> _ClientTest:
 
 
 def _simple_specs(kind: str) -> Iterable[CommandSpec]:
-    return (spec for spec, its_kind in SIMPLE_KINDS.items() if its_kind == kind)
+    """Yield the commands that skip admission while the shortcut is open for ``kind``."""
+    yield from (spec for spec, its_kind in SIMPLE_KINDS.items() if its_kind == kind)
+    if kind == "write":  # A transaction of simple commands skips it too.
+        yield from (registry.COMMANDS["MULTI"], registry.COMMANDS["EXEC"])
 
 
 def _passes_all(tests: Iterable[Callable[[Service], bool]], service: Service) -> bool:

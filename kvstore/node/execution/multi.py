@@ -38,10 +38,10 @@ from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import (
     NULL_ARRAY,
     OK,
+    QUEUED,
     Argv,
     EncodedReply,
     Reply,
-    SimpleString,
     without_traceback,
 )
 from kvstore.protocol.would_block import WouldBlockError
@@ -58,7 +58,6 @@ from raft.core.limits import STEP_ITEM_BYTES_MAX, STEP_S_MAX
 
 TRANSACTION_COMMANDS: Final = frozenset(("MULTI", "EXEC", "DISCARD", "WATCH", "UNWATCH"))
 _NEVER_QUEUED: Final = frozenset(("BACKUP", "SAVE", "PSYNC", "SYNC"))
-_QUEUED: Final = SimpleString("QUEUED")
 _DISCARDED: Final = "Transaction discarded because of previous errors."
 # EXEC gives up, as if a watched key had changed, when the store has refused it this many times.
 # Each refusal takes another client's SWAPDB of a large database, or tens of thousands of new keys,
@@ -144,7 +143,7 @@ class TransactionHandler:
         if refusal is not None:
             queue.abort()
             return refusal
-        return _QUEUED
+        return QUEUED
 
     def on_rejected(self, item: ParsedRequest, error: KVError) -> KVError:
         """Abort any open transaction after a command was rejected, and return the error to send.

@@ -34,6 +34,7 @@ from kvstore.node.execution.request import (
     PopAck,
     Request,
     RequestKind,
+    SimpleTransactions,
     TransactionPipeline,
     Watch,
 )
@@ -60,6 +61,8 @@ READS_BETWEEN_WRITES_MAX: Final = 10
 # but only up to this many. More become a separate request, because the store executes them faster.
 COMMANDS_BETWEEN_SCRIPTS_MAX: Final = 50
 
+_MULTI: Final = registry.COMMANDS["MULTI"]
+_EXEC: Final = registry.COMMANDS["EXEC"]
 _STORE_KINDS: Final[Sequence[RequestKind]] = ("write", "read", "script")
 _READ_ONLY_KINDS: Final = ("read", "call")  # These change nothing and run no script.
 
@@ -91,7 +94,7 @@ def next_request(
 
 
 def next_simple_request(client: Client, items: Sequence[Any]) -> Request | None:
-    """Like ``next_request``, for leading commands that are all simple (``simple_kind``).
+    """Like ``next_request``, for commands that are simple (``simple_kind``), also in transactions.
 
     They need no admission of their own, and few of the rules for grouping can apply to them.
     Returns None if any other command or rule is involved.
@@ -104,7 +107,7 @@ def next_simple_request(client: Client, items: Sequence[Any]) -> Request | None:
     cost_s = 0.0
     for item in items:
         if (kind := simple_kind(item)) is None:
-            return None
+            return None if kinds else _next_simple_transactions(client, items, quantum_s)
         if kind == "write":
             if reads_count > READS_BETWEEN_WRITES_MAX:
                 break
@@ -127,6 +130,38 @@ def next_simple_request(client: Client, items: Sequence[Any]) -> Request | None:
         request = MixedPipeline(client, commands, kinds)
     else:
         return None
+    request.cost_s = cost_s
+    return request
+
+
+def _next_simple_transactions(
+    client: Client, items: Sequence[Any], quantum_s: float
+) -> Request | None:
+    """Like ``next_simple_request``, for a pipeline that has only transactions that write."""
+    means_s = client.service.machine.slow_log.command_times.means_s
+    bodies: list[Sequence[Argv]] = []
+    begin, writes, cost_s = 0, False, 0.0  # ``begin`` is the position of the latest MULTI.
+    for at, item in enumerate(items):
+        if type(item) is not Command or (item.spec is _MULTI) != (at == begin):
+            return None
+        if item.spec is _EXEC:
+            # A single write needs no EXEC in the log, and reads need no log at all.
+            if not writes or at - begin <= 2:
+                return None
+            bodies.append(items[begin + 1 : at])
+            begin, writes = at + 1, False
+            if cost_s >= quantum_s:
+                break
+        elif at > begin:
+            if (kind := simple_kind(item)) is None:
+                return None
+            writes |= kind == "write"
+            executes_s = client.flow.read_s if kind == "read" else means_s.get(item[0], 0.0)
+            cost_s += 2 * SIMPLE_COMMAND_S + ARGUMENT_S * len(item) + executes_s
+    may_inline = _may_inline_transactions(client) and _may_mix_kinds(client, is_available=True)
+    if not (bodies and may_inline and can_rewrite_all(client.service.machine.disk.last)):
+        return None
+    request = SimpleTransactions(client, bodies, items[:begin])
     request.cost_s = cost_s
     return request
 

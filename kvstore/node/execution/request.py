@@ -25,7 +25,7 @@ from kvstore.node.client_state.batch_session import precedes_write, tags_of
 from kvstore.node.client_state.client import Client
 from kvstore.protocol.batch_tag import PRECEDES_WRITE, BatchTag
 from kvstore.protocol.command_spec import CommandSpec
-from kvstore.protocol.replies import OK, Argv, LazyReply, Reply, SimpleString
+from kvstore.protocol.replies import OK, QUEUED, Argv, LazyReply, Reply, SimpleString, concatenated
 from kvstore.store.commands import registry
 from kvstore.store.commands.dispatch import can_ack_before_apply
 from kvstore.store.state.batch_sessions import ResumeError
@@ -47,7 +47,6 @@ _REFUSALS: Final = (MovedAwayError, StaleAdmissionError)
 _ENTRY_REFUSALS: Final = (NoPrimaryError, NotPrimaryError, BusyError, NoSpaceError, TooLargeError)
 _MULTI: Final = [b"MULTI"]
 _EXEC: Final = [b"EXEC"]
-_QUEUED: Final = SimpleString("QUEUED")
 # The placeholder result of a command that the client's thread has yet to run. Its type is
 # ``LazyReply`` only so that the event loop passes it on to that thread.
 NOT_DONE: Final[Result] = LazyReply(lambda: None), 0
@@ -563,12 +562,77 @@ class PipelinedTransaction(Transaction):
     def replies(self) -> Sequence[Result]:
         if not (self.results or self.error):
             return ()  # There are no replies yet, because the transaction has not run.
-        reply = self.error or [each for each, _ in self.results]
-        return [(OK, 0), *[(_QUEUED, 0)] * len(self.argvs), (reply, 0)]
+        return _transaction_replies(
+            len(self.argvs), self.error or [each for each, _ in self.results]
+        )
 
     def key_accesses(self) -> Iterable[tuple[int, Sequence[Argv]]]:
         # Without a script, the commands need not be taken one by one, because none is a SELECT.
         return super().key_accesses() if self.kind == "script" else Request.key_accesses(self)
+
+
+class SimpleTransactions(Request):
+    """Consecutive transactions that arrived complete, write, and have only simple commands.
+
+    They are logged, counted and answered in bulk. A ``Request`` for each would cost more than
+    executing them, so those are built only if a transaction fails, or MONITOR has to show them.
+    """
+
+    __slots__ = ("_bodies", "_replies", "_sent_argvs", "members")
+    frame: Sequence[Argv] = (_MULTI, _EXEC)
+
+    def __init__(
+        self, client: Client, bodies: Sequence[Sequence[Argv]], sent_argvs: Sequence[Argv]
+    ) -> None:
+        """``bodies`` has the commands between each MULTI and its EXEC in ``sent_argvs``."""
+        super().__init__(client, concatenated(bodies), "write")
+        self._bodies, self._sent_argvs = bodies, sent_argvs
+        self._replies: list[Result] = []
+        self.members = ()
+        self.size = len(bodies)
+
+    def _split(self) -> TransactionPipeline:
+        """Return the same transactions, with a request for each."""
+        if not self.members:
+            self.members = [
+                PipelinedTransaction(
+                    self.client, [*map(registry.lookup, body)], [_MULTI, *body, _EXEC]
+                )
+                for body in self._bodies
+            ]
+        pipeline = TransactionPipeline(self.client, self.members, self._sent_argvs)
+        pipeline.error = self.error
+        return pipeline
+
+    def log_commands(self) -> list[Write]:
+        writes, end = self.enveloped_commands(), 0
+        execs: list[Write] = []
+        for body in self._bodies:
+            begin, end = end, end + len(body)
+            execs.append((NO_ENVELOPE, encode_exec(writes[begin:end])))
+        return execs
+
+    def set_results(self, results: Sequence[Result]) -> None:
+        if self.client.service.feeds.monitors.clients:
+            self._split().set_results(results)
+            return
+        replies: list[Reply] = []
+        for exec_reply, _ in results:
+            if type(exec_reply) is not list:
+                self._split().set_results(results)
+                return
+            replies += exec_reply
+            self._replies += _transaction_replies(len(exec_reply), exec_reply)
+        self.results = [(reply, 0) for reply in replies]
+
+    def sent_commands(self) -> Sequence[Argv]:
+        return self._sent_argvs
+
+    def failed_commands(self) -> Sequence[Argv]:
+        return [_EXEC] * self.size
+
+    def replies(self) -> Sequence[Result]:
+        return self._split().replies() if self.members or self.error else self._replies
 
 
 class QueuedTransaction(Transaction):
@@ -670,6 +734,11 @@ class Watch(Request):
 
     def key_accesses(self) -> Iterable[tuple[int, Sequence[Argv]]]:
         return ()
+
+
+def _transaction_replies(commands_count: int, exec_reply: Reply) -> list[Result]:
+    """Return the replies to MULTI, to the queued commands and to EXEC."""
+    return [(OK, 0), *[(QUEUED, 0)] * commands_count, (exec_reply, 0)]
 
 
 def _commands_exempt_from_no_touch(argvs: Iterable[Argv]) -> Sequence[Argv]:

@@ -245,7 +245,7 @@ def _count_results(request: Request, names: list[str]) -> None:
         elif result is not NOT_DONE:
             _count_reply(request.client, _stats_name(argv), reply)
     if request.frame and results:
-        names += "MULTI", "EXEC"
+        names += ("MULTI", "EXEC") * request.size
 
 
 def record_local_command(client: Client, argv: Argv, reply: Reply, busy_s: float = 0.0) -> None:

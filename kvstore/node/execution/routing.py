@@ -42,8 +42,8 @@ class Route(Enum):
     # All commands are ``SET key value``, or all are ``GET key``. They are executed in bulk, without
     # the checks of ``admit`` (permissions, free memory and so on).
     FAST_PATH = auto()
-    # Any writes and quick reads, at a time when none of the checks of ``admit`` could fail.
-    # Those checks are skipped.
+    # Any writes and quick reads, also as transactions, at a time when none of the checks of
+    # ``admit`` could fail. Those checks are skipped.
     SIMPLE = auto()
     # Any other request for the store that is quick enough for the event loop. Each of its commands
     # is first checked for permissions, free memory and so on (``admit``).
@@ -165,12 +165,13 @@ def _take_simple(
     commands, kind = request.argvs, request.kind
     if not shortcut.is_open_for_kind(kind) or _is_stale_read(client, kind):
         return None
-    if request.reads_count and not shortcut.is_open_for_kind("read"):
+    is_mixed = type(request) is not Request  # It may have reads between its writes.
+    if is_mixed and not shortcut.is_open_for_kind("read"):
         return None
     # If a read were simply repeated after a failover, it could see a write that follows it in the
     # pipeline. So its reply must be saved through the log, which this route can't do.
     if client.session_mode and (
-        request.reads_count or (kind == "read" and any(map(precedes_write, commands)))
+        is_mixed or (kind == "read" and any(map(precedes_write, commands)))
     ):
         return None
     if len(commands) > 1 and kind == "write" and client.service.blocked_clients.count:
@@ -185,7 +186,7 @@ def _take_simple(
         if request.size_bytes > STEP_ITEM_BYTES_MAX:
             return None
     request.reply_target = connection
-    connection.items = items[len(commands) :]
+    connection.items = items[len(request.sent_commands()) :]
     return request
 
 

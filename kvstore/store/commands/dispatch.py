@@ -24,6 +24,7 @@ from kvstore.store.commands.registry import (
     DECLARED,
     INTERNAL,
     INTERNAL_TABLE,
+    SPECS_BY_NAME,
     TABLE,
     keys_of,
     lookup,
@@ -89,7 +90,9 @@ def parse_commands(items: list[ParsedRequest]) -> list[ParsedRequest]:
     An invalid request stays as it is. It is rejected later, when its turn to execute comes.
     """
     for at, item in enumerate(items):
-        if type(item) is list or type(item) is TaggedArgv:
+        if type(item) is list and len(item) == 1 and item[0] in _WITHOUT_ARGS:
+            items[at] = _WITHOUT_ARGS[item[0]]
+        elif type(item) is list or type(item) is TaggedArgv:
             try:
                 items[at] = validate_args(lookup(item), item)
             except KVError:
@@ -122,6 +125,12 @@ def validate_args(spec: CommandSpec, argv: Argv) -> Command:
                 name = inner.spec.name.lower()
                 raise BadRequestError(f"'{name}' is no write, and needs no session")
     return command
+
+
+# A command that takes no arguments, such as MULTI or EXEC, is parsed once for all clients.
+_WITHOUT_ARGS: Final = {
+    name: parse_command([name]) for name, spec in SPECS_BY_NAME.items() if spec.arity == 1
+}
 
 
 def require_known_command(argv: Argv, error: KVError) -> None:

@@ -15,7 +15,7 @@ from types import MappingProxyType
 from typing import Final, Literal
 
 from kvstore.errors import BadRequestError
-from kvstore.protocol.arguments import printable, wrong_arity
+from kvstore.protocol.arguments import matches_arity, printable, wrong_arity
 from kvstore.protocol.command import Command, inner_command
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS, validate_eval_numkeys
@@ -78,8 +78,7 @@ def lookup(argv: Argv) -> CommandSpec:
     spec = SPECS_BY_NAME.get(argv[0]) or SPECS_BY_NAME.get(argv[0].upper())
     if spec is None:
         raise BadRequestError(_unknown_command_text(argv))
-    # This is the check of ``matches_arity``, inlined to save a function call.
-    if len(argv) != spec.arity and not 0 < -spec.arity <= len(argv):
+    if not matches_arity(spec.arity, argv):
         raise wrong_arity(spec.name)
     return spec
 

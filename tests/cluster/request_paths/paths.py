@@ -25,6 +25,7 @@ from kvstore.errors import KVError
 from kvstore.protocol.limits import SESSION_BATCH_REQUESTS_MAX
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
+from kvstore.store.commands.registry import COMMANDS
 from tests.cluster.request_paths.nodes import PASSWORD, Nodes
 from tests.support.processes.cluster import ANSWER_S, LineConnection, RespConnection, eventually
 
@@ -270,6 +271,22 @@ class TransactionsTogether(Transaction):
 
     def pick_reply(self, replies: list[Reply]) -> Reply:
         return super().pick_reply(replies[3:6])
+
+
+class BulkTransactions(Transaction):
+    """Like ``TransactionsTogether``, with two commands in each. Those may be executed in bulk."""
+
+    def requests(self, args: Args) -> list[Args]:
+        write, read = ("SET", "own:other", "1"), ("GET", "own:other")
+        other = [("MULTI",), write, read, ("EXEC",)]
+        # A command with too few arguments aborts its transaction, and the read would not be counted.
+        spec = COMMANDS.get(args[0])
+        body = [args, read] if spec and len(args) >= abs(spec.arity) else [args]
+        return [*other, ("MULTI",), *body, ("EXEC",), *other]
+
+    def pick_reply(self, replies: list[Reply]) -> Reply:
+        begun, queued, *_, done = replies[4:-4]
+        return super().pick_reply([begun, queued, done])
 
 
 class ScriptInTransaction(Script):
@@ -518,6 +535,7 @@ REQUEST_PATHS: Final[Sequence[tuple[type[BasicPath], str]]] = (
     (ScriptsTogether, SECONDARY),
     (TransactionsTogether, PRIMARY),
     (TransactionsTogether, SECONDARY),
+    (BulkTransactions, PRIMARY),
     (ScriptInTransaction, PRIMARY),
     (ScriptInTransaction, SECONDARY),
     (Blocking, PRIMARY),

@@ -2182,7 +2182,7 @@ MUTANTS: Final = (
         "lengths-unchecked",
         "the parser's fast path does not check the lengths of words",
         "kvstore/protocol/resp.py",
-        'if parts[at] != (BULK_HEADER.get(len(arg)) or b"$%d" % len(arg)):',
+        'if parts[at] != (_BULK_HEADERS[size] if size <= ARG_BYTES_MAX else b"$%d" % size):',
         "if False:",
         "tests/kvstore/store/commands/test_request_parser.py::test_resp_parser_returns_binary_arguments_unchanged",
     ),

@@ -177,6 +177,48 @@ def test_reads_between_writes_are_logged_in_a_form_that_all_members_know(
     assert [argv[0] for _, argv in decode_payload(node.entries[-1])[1]] == names.split()
 
 
+def test_transactions_in_bulk_are_logged_answered_and_counted_one_by_one(
+    server: TCPServer, node: PromptNode
+) -> None:
+    client = RawClient(server)
+
+    client.send_lines(
+        *("MULTI", "INCR n", "GET n", "EXEC"), *("MULTI", "HLEN n", "INCR n", "DEL n", "EXEC")
+    )
+
+    client.expect("+OK +QUEUED +QUEUED *2 :1 $1 1 +OK +QUEUED +QUEUED +QUEUED *3")
+    assert client.file.readline().startswith(b"-WRONGTYPE")
+    client.expect(":2 :1")
+    assert [argv[0] for _, argv in decode_payload(node.entries[-1])[1]] == [b"EXEC"] * 2
+    counts = server.service.statistics.command_counts
+    assert [counts[name] for name in ("MULTI", "EXEC", "INCR", "GET", "HLEN")] == [2, 2, 2, 1, 0]
+
+
+def test_monitor_shows_each_of_the_transactions_in_bulk(server: TCPServer) -> None:
+    client, monitor = RawClient(server), RawClient(server)
+    monitor.send_lines("MONITOR")
+    monitor.expect("+OK")
+
+    client.send_lines(*("MULTI", "INCR n", "GET n", "EXEC") * 2)
+
+    client.expect("+OK +QUEUED +QUEUED *2 :1 $1 1 +OK +QUEUED +QUEUED *2 :2 $1 2")
+    lines = (line for line in monitor.file if b"MONITOR" not in line)
+    names = [line.split(b'"')[1] for line in itertools.islice(lines, 8)]
+    assert names == [b"MULTI", b"INCR", b"GET", b"EXEC"] * 2
+
+
+def test_transaction_that_exceeds_the_memory_does_not_fail_its_neighbors(server: TCPServer) -> None:
+    service, client = server.service, RawClient(server)
+    service.apply_settings(replace(service.settings, memory_bytes_max=100 << 20))
+    small = "MULTI", "INCR n", "INCR n", "EXEC"
+
+    client.send_lines(*small, "MULTI", "INCR n", f"SETRANGE large {200 << 20} x", "EXEC", *small)
+
+    client.expect("+OK +QUEUED +QUEUED *2 :1 :2 +OK +QUEUED +QUEUED")
+    assert client.file.readline().startswith(b"-EXECABORT")
+    client.expect("+OK +QUEUED +QUEUED *2 :3 :4")
+
+
 def test_reads_in_a_refused_entry_are_still_answered(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
