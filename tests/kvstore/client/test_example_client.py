@@ -524,9 +524,9 @@ NO_USE -= {"SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE", "MONITOR"}
 USEFUL = COMMANDS.keys() - NO_USE
 
 
-# RESTORE is left out, because its binary payload can't be typed.
+# These commands are left out, because their binary payloads can't be typed.
 @pytest.mark.slow
-@pytest.mark.parametrize("name", sorted(USEFUL - {"RESTORE", "RESTORE-ASKING"}))
+@pytest.mark.parametrize("name", sorted(USEFUL - {"RESTORE", "RESTORE-ASKING", "MRESTORE"}))
 def test_every_usage_shown_by_help_parses_as_a_valid_request(name: str) -> None:
     usage = help_text(name).splitlines()[0]
 
