@@ -11,7 +11,7 @@ commands such as CONFIG, and does not count their callers
 Rule 2: a command's result has status 200, even if it is an error: see
 ``kvstore/protocol/resp_to_json.py``. Any other status means that nothing was executed.
 
-Rule 3: an executed command always gets its response, however long. The response is converted to
+Rule 3: an executed command always gets its response, however long. A long response is converted to
 JSON piece by piece while it is sent.
 
 Rule 4: if the client of a blocking pop disconnects before the response has reached its host, the
@@ -39,7 +39,7 @@ from kvstore.node.execution.request_stats import record_arrival
 from kvstore.node.feeds.output_buffers import DuplexSocket, Sendable, rechunk
 from kvstore.node.http.base_handler import READ_S, BaseHttpHandler, HttpError
 from kvstore.protocol.arguments import parse_database
-from kvstore.protocol.replies import ChunkedBytes, Encoded, Reply, join_encoded
+from kvstore.protocol.replies import ChunkedBytes, Encoded, Reply, join_encoded, reply_size_bytes
 from kvstore.protocol.resp import ReplyParser
 from kvstore.protocol.resp_to_json import RespToJsonConverter
 from kvstore.protocol.timeouts import STALL_S
@@ -48,6 +48,7 @@ from kvstore.store.commands.dispatch import parse_commands
 from raft.util.json_input import parse_json
 
 BODY_DIGITS_MAX: Final = 6  # the most digits of Content-Length, so a body is under 1 MB
+WHOLE_REPLY_BYTES_MAX: Final = 1024 * 1024  # a longer reply is converted piece by piece
 
 
 def handle(request: BaseHttpHandler, query: str) -> None:
@@ -160,26 +161,29 @@ def _execute(request: BaseHttpHandler, client: Client, argv: list[bytes]) -> Non
 
 
 class _RespToJsonSocket:
-    """A socket wrapper that converts a RESP reply to JSON, and sends ``head`` with its first piece."""
+    """A socket wrapper that converts a RESP reply to JSON."""
 
-    def __init__(self, sock: Sendable, head: bytes) -> None:
+    def __init__(self, sock: Sendable) -> None:
         self._sock = sock
-        self._head = head
         self._reply = RespToJsonConverter()
 
     def sendall(self, data: bytes | memoryview, /) -> None:
-        head, self._head = self._head, b""
-        self._sock.sendall(head + self._reply.feed(data))
+        self._sock.sendall(self._reply.feed(data))
 
 
 def _send_reply(request: BaseHttpHandler, client: Client, reply: Encoded) -> None:
-    replies, measured = request.service.replies, RespToJsonConverter()
     pieces = reply if isinstance(reply, ChunkedBytes) else (reply,)
-    size_bytes = sum(len(measured.feed(part)) for part in rechunk(pieces))
+    converted = map(RespToJsonConverter().feed, rechunk(pieces))
+    # The JSON of a long reply is not kept. It is only measured here, and made again as it is sent.
+    body = b"".join(converted) if reply_size_bytes(reply) <= WHOLE_REPLY_BYTES_MAX else None
+    size_bytes = sum(map(len, converted)) if body is None else len(body)
     client.unacked_pops.confirm(client.delivery)
     if client.delivery is None:
         request.offer_keep_alive()
     head = request.format_head(HTTPStatus.OK, size_bytes, "application/json")
+    replies, disconnect = request.service.replies, client.socket.disconnect_for_unread_replies
     stall_s = client.unacked_pops.stall_limit_s(client.delivery, STALL_S)
     sock = DuplexSocket(request.connection, replies, stall_s, lambda: False)
-    replies.send(_RespToJsonSocket(sock, head), reply, client.socket.disconnect_for_unread_replies)
+    replies.send(sock, head + (body or b""), disconnect)
+    if body is None:
+        replies.send(_RespToJsonSocket(sock), reply, disconnect)
