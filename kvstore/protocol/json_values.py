@@ -16,7 +16,7 @@ from __future__ import annotations
 import json
 import math
 import re
-import sys
+from collections.abc import Iterator
 from operator import add
 from typing import Any, Final, SupportsFloat
 
@@ -138,7 +138,7 @@ def check_json(text: str) -> object:
         text, json.JSONDecoder(parse_float=floats.append, parse_constant=_reject_constant)
     )
     has_exponent = "e" in "".join(floats).lower().replace("e-", "")
-    is_long = max(map(len, floats), default=0) > sys.float_info.max_10_exp
+    is_long = max(map(len, floats), default=0) > _FLOAT_DIGITS_MAX
     if (has_exponent or is_long) and any(map(math.isinf, map(float, floats))):
         raise ValueError("a number is beyond a float")
     return found
@@ -162,6 +162,8 @@ def _parse(text: str, decoder: json.JSONDecoder) -> object:
 
 
 _LONG_DOCUMENT_CHARS_MIN: Final = 1024  # for a shorter text, a decoder of its own does not pay
+_FLOAT_DIGITS_MAX: Final = 308  # a float can hold any number with this many digits
+_CHILDREN_PER_STEP: Final = 1000
 _LITERALS: Final = ("true", "false", "null")
 _DECIMAL: Final = re.compile(r"-?(?:0|[1-9][0-9]*)\.[0-9]+")
 _SPELLING: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?")
@@ -172,22 +174,27 @@ _START = re.compile(r'[ \t\n\r]*+(?:[{\["0-9-]|true|false|null)')
 
 def _has_float_with_source_text(value: object) -> bool:
     """Whether ``value`` contains a FloatWithSourceText. Raises ValueError if nested too deep."""
-    found, level = False, [value]
-    # The search is breadth-first, so that the types of a whole level can be collected in C.
-    for _ in range(DEPTH_MAX + 1):
-        types = set(map(type, level))
+    found = False
+    # A stack with the containers still to visit at each depth. The search is depth-first, so a list
+    # that contains itself reaches the depth limit quickly.
+    levels: list[Iterator[Any]] = [iter([[value]])]
+    while levels:
+        # Take the children of many containers together, because their types are collected in C.
+        children: list[object] = []
+        for each in levels[-1]:
+            children += each.values() if isinstance(each, dict) else each
+            if len(children) >= _CHILDREN_PER_STEP:
+                break
+        if not children:
+            levels.pop()
+            continue
+        if len(levels) - 1 > DEPTH_MAX:
+            raise ValueError(f"nested more than {DEPTH_MAX} deep")
+        types = set(map(type, children))
         found = found or FloatWithSourceText in types
-        nesting = {each for each in types if issubclass(each, (dict, list, tuple))}
-        if not nesting:
-            return found
-        # Take each object once, or a list that contains itself twice would double every level.
-        containers: dict[int, Any] = {id(each): each for each in level if type(each) in nesting}
-        level = []
-        for each in containers.values():
-            level += each.values() if isinstance(each, dict) else each
-        if not level:
-            return found
-    raise ValueError(f"nested more than {DEPTH_MAX} deep")
+        if nesting := {each for each in types if issubclass(each, (dict, list, tuple))}:
+            levels.append(iter([child for child in children if type(child) in nesting]))
+    return found
 
 
 def _parse_finite_float(text: str) -> float:

@@ -11,7 +11,7 @@ import re
 from io import BufferedIOBase
 from typing import Final, NamedTuple
 
-LINE_BYTES_MAX: Final = 64 * 1024
+HEADER_LINE_BYTES_MAX: Final = 64 * 1024
 HEADERS_MAX: Final = 100
 
 _REQUEST_LINE: Final = re.compile(r"(\S+) +(\S+) +(HTTP/1\.\d)\s*")
@@ -43,7 +43,7 @@ def read_request_head(request_line: str, file: BufferedIOBase) -> RequestHead:
         raise ValueError("the request line is not that of HTTP/1.0 or HTTP/1.1")
     headers: dict[str, str] = {}
     for _ in range(HEADERS_MAX + 1):
-        line = file.readline(LINE_BYTES_MAX).decode("latin-1")
+        line = file.readline(HEADER_LINE_BYTES_MAX).decode("latin-1")
         if line in ("\r\n", "\n", ""):
             return RequestHead(start[1], start[2], start[3], headers)
         header = _HEADER.fullmatch(line)
