@@ -1077,20 +1077,25 @@ class Keyspace:
 
         The key must keep its type, its expiry and its blocks, or else be a new small collection.
         """
-        if self.dirty.touch(key):
-            self.dirty.count_dirty(self.stored_bytes(key), len(key))
-        if old:
-            self.dirty.has_deleted = True
+        dirty = self.dirty
+        if dirty.touch(key):
+            dirty.count_dirty(self._collection_bytes(key, old) if old else 0, len(key))
         shard[key] = new
         self.hash += hash_change
-        if growth_bytes := len(new) - len(old):
-            if not old:
-                self._table.text_count += 1
-                self._table.count_new_key(key)
-                self._created.append(crc32(key) ^ self.number)
-                overheads = self.overheads
-                growth_bytes += overheads.key_bytes + overheads.text_bytes + len(key) - HEADER_BYTES
-            self.memory_bytes += growth_bytes
+        if old:
+            dirty.has_deleted = True
+            self.memory_bytes += len(new) - len(old)
+        else:
+            self._table.text_count += 1
+            self._table.count_new_key(key)
+            self._created.append(crc32(key) ^ self.number)
+            self.memory_bytes += self._collection_bytes(key, new)
+
+    def _collection_bytes(self, key: bytes, record: bytes) -> int:
+        """Return ``_row_bytes`` from the record of a collection without expiring fields."""
+        key_bytes, text_bytes, expiry_bytes = self.overheads
+        extra_bytes = expiry_bytes - EXPIRING_HEADER_BYTES if record[0] & EXPIRES else -HEADER_BYTES
+        return key_bytes + text_bytes + extra_bytes + len(key) + len(record)
 
     def _index_value(self, key: bytes, old: Value | None, new: Value | None) -> None:
         """Update the indexes of large values and of field expiries, for a key's new value."""
