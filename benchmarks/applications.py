@@ -14,8 +14,6 @@ less here than KV Store. The program measures what ``WAIT 1`` would add to each 
 secondaries, Icinga and the longest jobs. The ratio beside the time before is the gain in jobs a second.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

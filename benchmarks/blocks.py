@@ -1,7 +1,5 @@
 """Measures the cost of changing a value stored in blocks: a long string, a hash, a sorted set."""
 
-from __future__ import annotations
-
 import gc
 import os
 import random

@@ -7,8 +7,6 @@ The estimate is too high for pipelines, and for scripts, whose commands Redis co
 It is too low for values of many kilobytes. With several shards, add up their estimates.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import statistics

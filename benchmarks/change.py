@@ -15,8 +15,6 @@ A ratio is new to old: above 1 more requests, or more time. It is the median of 
 round, so that a slow minute does not count, and may differ a little from that of the medians.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

@@ -16,8 +16,6 @@ the type.
 **Start**: a saved state of many elements is loaded and fully verified.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import statistics

@@ -16,8 +16,6 @@ The collections have 1,000 elements, and values 100 bytes. After a while PFADD, 
 nothing, so Redis does not log them. KV Store logs every write.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

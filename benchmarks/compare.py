@@ -22,8 +22,6 @@ measured, and their heartbeats cost each the same. Long runs (compaction, full d
 covered.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import statistics

@@ -10,8 +10,6 @@ from when its request was due.
 Last, a few clients open a new connection for each request, as PHP does, with and without the pool.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -27,8 +27,6 @@ and a job one of 20, whose replay checks the replies.
 Both checkouts run on the Python that runs this program. Take an optimized build, as users do.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import platform

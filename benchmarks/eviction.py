@@ -15,8 +15,6 @@ are not. New keys push out 3,000 of them, while another client sends MEMORY PURG
 The figure is the hit rate of the keys in use afterwards.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import socket

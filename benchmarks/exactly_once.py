@@ -6,8 +6,6 @@ the median of the rounds' ratios. For a long reply it compares the client's proc
 and without asyncio. It takes about two minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

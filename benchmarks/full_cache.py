@@ -13,8 +13,6 @@ In ``expiry``, 100,000 keys expire at once. In ``halving``, the limit is halved.
 a client that writes 100 times a second, and again beside 50 that saturate the primary.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import random

@@ -12,8 +12,6 @@ primary's memory after the run. All nodes share this machine: the more there are
 each. Each run opens new connections, and that time counts too.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

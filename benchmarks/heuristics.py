@@ -9,8 +9,6 @@ heuristic helps. The row "nothing" compares equal code, and so shows the noise. 
 docs/adr/0050-each-heuristic-earns-its-place.md has the rule and the results.
 """
 
-from __future__ import annotations
-
 import argparse
 import resource
 import shutil

@@ -12,8 +12,6 @@ node allows it. A tool's time includes its start. "A start" lasts until all thre
 gets ten times as many keys as the other tools, or else the election would hide the loading.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -14,8 +14,6 @@ drops its row from the manual. The gems of Debian 12 are too old. Unpack Debian 
 ruby-redis and their dependencies, and add their ``rubygems-integration/all`` to ``GEM_PATH``.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections import Counter, defaultdict

@@ -13,8 +13,6 @@ as they would not on three machines. The steady load begins just after a start, 
 includes filling the log's cache and the table of access times.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import resource

@@ -9,8 +9,6 @@ reply. The table has the worst of their median waits, and the burst's rate as th
 The systems alternate, and each figure is the median of the rounds.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import subprocess

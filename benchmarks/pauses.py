@@ -10,8 +10,6 @@ PORT is that of a Redis that may be emptied, or 0 for none. Only commands that c
 measured.
 """
 
-from __future__ import annotations
-
 import gc
 import re
 import sys

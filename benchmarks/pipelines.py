@@ -8,8 +8,6 @@ first byte sent to the last reply, as medians over the rounds, and how many time
 tree is.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import socket

@@ -7,8 +7,6 @@ node. The two alternate, and a ratio is the median of the rounds' ratios, so tha
 not count. The proxy shares the machine's cores with the nodes and the load.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import time

@@ -7,8 +7,6 @@ and waits until it is done. A relay in front of Redis passes on one connection's
 and notes the replies that they cause. So the recorded order is the one in which Redis ran them.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import select

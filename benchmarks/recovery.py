@@ -19,8 +19,6 @@ proxy. Only ``site`` has TLS and a password. Each run has a new cluster, and the
 turns. ``harness/recovery_loads.py`` has the loads.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import resource

@@ -26,8 +26,6 @@ installed redis-py, with a password, and over TLS with each of two key exchange 
     python -m benchmarks.redis_clients --site --only kvstore.redis --tree . --tree ../before
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import resource

@@ -8,8 +8,6 @@ neither. The jobs are those of ``benchmarks.applications --brief``, and the four
 It needs Linux, a C compiler and npm.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -11,8 +11,6 @@ quarter. The first quarter is for warming up. The exit status is 1 if a measure 
 counter is wrong.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import statistics

@@ -12,8 +12,6 @@ a subscriber never got it. The wait is the longest time between two messages of 
 round; the table has the median of the rounds, and the longest in brackets.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import signal

@@ -12,8 +12,6 @@ import gets SIGTERM. The stop lasts from there until it has said that both sides
 exited. Then redis-py compares every key, expiry and pending entry, without any code of the import.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

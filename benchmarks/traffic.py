@@ -16,8 +16,6 @@ its EXPIRE counts as one request. Trust the processor time more: other programs 
 A rate with "≥" is a lower bound: the load generator used more processor time than the primary.
 """
 
-from __future__ import annotations
-
 import argparse
 import resource
 import statistics

@@ -7,8 +7,6 @@ network counts. A figure is the median time of a request, divided by those 100 m
 beside the application. The delay comes from ``tests/cluster/chaos/links.py``, which needs Linux.
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 import time

@@ -4,8 +4,6 @@ Each table goes into a page between two markers: ``<!-- table: commands -->`` an
 table -->``.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Iterable, Sequence

@@ -11,8 +11,6 @@ This module does no I/O. ``kvstore/protocol/resp.py`` and ``kvstore/store/comman
 encode the errors for the wire.
 """
 
-from __future__ import annotations
-
 import copyreg
 from typing import ClassVar, Final, Self
 

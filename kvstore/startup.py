@@ -30,9 +30,9 @@ def check_python() -> None:
         # Skip the garbage collection at exit. For a short command, it would take a fifth of the run
         # time.
         atexit.register(gc.freeze)
-    if sys.version_info < (3, 11):  # noqa: UP036
+    if sys.version_info < (3, 15):
         version = ".".join(map(str, sys.version_info[:3]))
-        raise ImportError(f"Python 3.11 or newer is needed, and {sys.executable} is {version}")
+        raise ImportError(f"Python 3.15 or newer is needed, and {sys.executable} is {version}")
 
 
 def _excepthook(

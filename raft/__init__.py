@@ -4,8 +4,6 @@
 it to a ``Replica``, which runs one node. ``raft.testing`` runs a whole cluster within a test.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING
 

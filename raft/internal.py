@@ -8,8 +8,6 @@ Rule 2: it returns values and copies, never the node's live internal objects.
 Any thread may call it, as ``node.internal``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from copy import deepcopy
 from typing import NamedTuple

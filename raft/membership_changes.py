@@ -8,8 +8,6 @@ empty on success, and otherwise holds the error's class name and text.
 Each admin request is served on its own thread, ``peer-handshake``.
 """
 
-from __future__ import annotations
-
 import json
 import ssl
 import time

@@ -9,8 +9,6 @@ Rule 2: the leader records the protocol in a log entry before it uses the entrie
 adds. A version that lacks them then refuses the directory.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading
@@ -20,7 +18,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from raft.apply.file_state import Failure, State, StateFile
 from raft.apply.witness import WitnessMachine
@@ -48,7 +46,6 @@ from raft.util.clock import REAL_CLOCK, Clock
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _PROTOCOL_ENTRY: Final = AgreedProtocol(b"%d" % CHUNKS_PROTOCOL)
 _REMOVED: Final = "this node was removed from its cluster"
@@ -370,7 +367,7 @@ class Replica:
             raise result.error
         return result
 
-    def read(self, query: Callable[[], T]) -> T:
+    def read[T](self, query: Callable[[], T]) -> T:
         """Linearizable read: call ``query``, which sees every command applied anywhere before.
 
         Returns its result. No command is applied while ``query`` runs, so make it quick. Raises

@@ -9,8 +9,6 @@ The nodes are real: they have their threads, and their logs in a temporary direc
 port, so tests can run side by side.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket
@@ -21,7 +19,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from queue import SimpleQueue
 from tempfile import TemporaryDirectory
-from typing import Final, Generic, Self, TypeVar
+from typing import Final, Self
 from weakref import WeakSet
 
 from raft.apply.file_state import State
@@ -30,8 +28,6 @@ from raft.core.errors import RaftError
 from raft.replica import Replica
 from raft.transport.sockets import ListeningSocket, PortTakenError, shutdown_socket
 from raft.util.clock import RealDeadline
-
-S = TypeVar("S", bound=State)
 
 # Short timeouts for tests. With them, a leader that is cut off is replaced in about a second.
 QUICK: Final = NodeConfig(0.1, 0.8, 1.2)
@@ -142,7 +138,7 @@ class _MemoryTransport:
         return self._network.dial(self._name, address)
 
 
-class Cluster(Generic[S]):
+class Cluster[S: State]:
     """A test cluster whose nodes are numbered from 0. Close it, or use it in a ``with``."""
 
     def __init__(

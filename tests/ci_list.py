@@ -11,8 +11,6 @@ Rule 3: the fast tests of every module run in CI, with the README's command.
 ``conftest.py`` applies the list. ``project/test_ci.py`` checks it, also against the table of mutants.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

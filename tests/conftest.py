@@ -1,7 +1,5 @@
 """Fixtures and hooks for all tests. A module fails if it leaves a process or a thread running."""
 
-from __future__ import annotations
-
 import gc
 import os
 import random

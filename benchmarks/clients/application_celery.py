@@ -1,7 +1,5 @@
 """The jobs of ``applications.py`` for Celery, with results in the same server."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

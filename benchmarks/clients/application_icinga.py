@@ -1,7 +1,5 @@
 """The job of ``applications.py`` for Icinga 2: its first dump for Icinga DB."""
 
-from __future__ import annotations
-
 import getpass
 import grp
 import json

@@ -4,8 +4,6 @@ Standard input has the ports, the documents and the rows to measure, as JSON. Th
 median seconds of each row. A time includes encoding and decoding the document.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket

@@ -4,8 +4,6 @@ Of N keys, 60 % are sessions of 128 bytes with a TTL of one to two days, and 40 
 fields. There are also four sorted sets of N/20 members, and a stream of N/10 entries.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice

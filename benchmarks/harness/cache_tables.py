@@ -1,7 +1,5 @@
 """The rows of the tables of ``benchmarks/full_cache.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from statistics import median
 from typing import Final

@@ -1,7 +1,5 @@
 """Computes the impact of a fault on clients from the times and errors of their calls."""
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The rows of the manual's tables about the processor time of each command."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Mapping
 from typing import Any, Final

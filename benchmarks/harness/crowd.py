@@ -4,8 +4,6 @@ A call that fails or times out is repeated on a new connection, and its wait las
 reply. With Sentinel, the crowd shares each lookup of the master, which spares the Sentinels.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable
@@ -53,7 +51,7 @@ class _Client:
             try:
                 async with asyncio.timeout(self._route.timeout_s):
                     count = int(await self.execute(b"INCR", self._key))
-            except (OSError, EOFError, LoadError):
+            except OSError, EOFError, LoadError:
                 self.errors += 1
                 self.close()
                 await asyncio.sleep(RETRY_PAUSE_S)

@@ -7,8 +7,6 @@ from different runs can't be compared, so the manual has them in one table, and 
 ``TABLES`` has the fuller tables that the benchmarks print.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

@@ -7,8 +7,6 @@ etcd has a lease in place of a TTL. Each user's lease is granted before the runs
 which favours etcd. One lease for all would be unfair: a put slows down with the keys of its lease.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 from abc import ABC, abstractmethod

@@ -8,8 +8,6 @@ Rule 1: an error reply, a closed connection or a stall raises LoadError.
 Rule 2: a run ends when the consumers have received everything, not when it has been sent.
 """
 
-from __future__ import annotations
-
 import math
 import selectors
 import socket
@@ -26,7 +24,7 @@ RECEIVE_BYTES: Final = 64 * 1024
 STALL_S_MAX: Final = 20.0
 
 Requests = Sequence[Sequence[bytes]]
-Steps = Generator[Requests, list[Any], None]
+Steps = Generator[Requests, list[Any]]
 Exchange = Callable[[], Steps]
 
 

@@ -7,8 +7,6 @@ Without that setting, a master that was replaced accepts writes for ten more sec
 all. A master counts as down after 5 seconds.
 """
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Sequence

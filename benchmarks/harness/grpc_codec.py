@@ -4,8 +4,6 @@ gRPC is Protocol Buffers in HTTP/2 (RFC 9113). The headers of a reply are not de
 fails has no message, and that raises LoadError.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping, Sequence
 from functools import cache

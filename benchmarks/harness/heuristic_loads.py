@@ -1,7 +1,5 @@
 """The loads of ``benchmarks/heuristics.py``. Each returns a time, so less is better."""
 
-from __future__ import annotations
-
 import random
 import socket
 import time

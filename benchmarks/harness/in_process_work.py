@@ -8,8 +8,6 @@ and strace: the count between the last two marks, less that between the first tw
 COUNT operations.
 """
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import os

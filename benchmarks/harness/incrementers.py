@@ -1,7 +1,5 @@
 """Runs the programs of ``benchmarks/clients`` that increment counters, and reads their results."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import threading

@@ -1,7 +1,5 @@
 """Counts the instructions of ``in_process_work.py`` with callgrind, and its system calls with strace."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

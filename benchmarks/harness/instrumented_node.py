@@ -6,8 +6,6 @@ CLOCK and COUNTS are files with two doubles each: see ``stopped_clock.py``. The 
 the checkout with that script, so this uses only interfaces that the last release has too.
 """
 
-from __future__ import annotations
-
 import mmap
 import runpy
 import sys

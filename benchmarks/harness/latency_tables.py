@@ -1,7 +1,5 @@
 """The rows of the manual's tables about a slow network and a slow disk."""
 
-from __future__ import annotations
-
 import re
 import statistics
 

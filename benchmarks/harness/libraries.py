@@ -5,8 +5,6 @@ extension, Ruby's gems, and go-redis as source under ``GOPATH``, where Debian's 
 Each function raises LoadError if its runtime or its library is missing.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

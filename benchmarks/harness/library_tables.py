@@ -1,7 +1,5 @@
 """The rows of the manual's tables about the default settings of client libraries behind kv-proxy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -4,8 +4,6 @@ Tracing slows a node down, and strace makes it sleep. So each meter gets a clust
 node's counts include its script worker, and the timers that fire meanwhile. Needs Linux.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import statistics

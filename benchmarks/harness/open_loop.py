@@ -4,8 +4,6 @@ A request's wait counts from the moment when it was due. So a stall shows in ful
 backlog that it leaves in an application's connection pool. The load runs in a process of its own.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import selectors
 import socket

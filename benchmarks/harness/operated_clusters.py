@@ -3,8 +3,6 @@
 Each has three nodes. Redis has two replicas and ``appendfsync always``, and gets no ``WAIT``.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import time

@@ -7,8 +7,6 @@ the next step, so every replay has the same order. Only a pop that blocks may ra
 ``benchmarks/record_jobs.py`` writes the files in ``benchmarks/recordings/``.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 from collections import deque

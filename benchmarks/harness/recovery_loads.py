@@ -6,8 +6,6 @@ Rule 3: ``connections`` is what the surviving nodes accepted, probes included. T
 none of its own while it counts.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -4,8 +4,6 @@ Each program prints a table in markdown. With ``--record`` it also writes the fi
 ``make tables`` brings them into the docs. They hold no host name, user or path.
 """
 
-from __future__ import annotations
-
 import argparse
 import datetime
 import json
@@ -15,13 +13,11 @@ import sys
 import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from benchmarks.harness import doc_tables
 from benchmarks.harness.workload import Cost, Sample, percentile
 from kvstore.version import PROGRAM
-
-Row = TypeVar("Row")
 
 FSYNC_TRIALS: Final = 200
 FSYNC_BYTES: Final = 4096
@@ -84,7 +80,7 @@ def add_record_option(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def add_only_option(parser: argparse.ArgumentParser, rows: Mapping[str, Row]) -> None:
+def add_only_option[Row](parser: argparse.ArgumentParser, rows: Mapping[str, Row]) -> None:
     """Add ``--only``, whose value is the list of the rows that it chooses by their names."""
     names = " ".join(rows)
 

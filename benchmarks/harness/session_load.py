@@ -3,8 +3,6 @@
 There is a session for each connection, with one request in flight.
 """
 
-from __future__ import annotations
-
 import random
 from contextlib import ExitStack
 

@@ -10,8 +10,6 @@ redis-py has its default settings, except that it has no timeout behind kv-proxy
 TLS secures every link but that from a process to its proxy.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

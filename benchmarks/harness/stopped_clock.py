@@ -9,8 +9,6 @@ bring it, so the clock then runs until it has come.
 *Log bytes* are the payloads of the primary's new entries.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import struct

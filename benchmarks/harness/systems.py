@@ -8,8 +8,6 @@ Rule 3: a run counts only if its replies, or the data afterwards, show that its 
 Rule 4: a process is stopped by the handle or the manager that started it, never by its name.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import http.client
@@ -156,7 +154,7 @@ def wait_until(ready: Callable[[], bool], what: str) -> None:
         try:
             if ready():
                 return
-        except (OSError, LoadError):
+        except OSError, LoadError:
             pass  # it does not listen yet
         time.sleep(0.05)
     raise LoadError(f"{what} did not come up within {START_S_MAX:.0f} s")
@@ -204,7 +202,7 @@ class Processes:
         for child in self._children:
             try:
                 child.wait(STOP_S_MAX)
-            except (subprocess.TimeoutExpired, psutil.TimeoutExpired):
+            except subprocess.TimeoutExpired, psutil.TimeoutExpired:
                 child.kill()
                 child.wait()
         self._children.clear()

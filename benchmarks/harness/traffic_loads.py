@@ -5,8 +5,6 @@ is timed, and leaving it raises LoadError unless the work was done. Single comma
 redis-benchmark, and the rest by ``exchange_load.py``. Both fail on an error reply.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Iterator, Sequence

@@ -3,8 +3,6 @@
 No I/O: ``systems.py`` turns a Workload into a call of the system's load tool.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A cluster behind the relay of ``tests/cluster/chaos/links.py``, which delays what it forwards."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from pathlib import Path

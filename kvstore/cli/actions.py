@@ -4,8 +4,6 @@
 ``ClusterOperator`` does it instead, using only the nodes' client ports.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 from collections.abc import Iterator, Sequence
@@ -109,7 +107,7 @@ def _variable_names_local_cluster(options: argparse.Namespace, server_script: Pa
         if options.expected_endpoints and (options.data_dir / RECORD_NAME).exists():
             _local_manager(options, None, server_script)
             return True
-    except (ConfigError, ManagerError, OSError):
+    except ConfigError, ManagerError, OSError:
         pass
     return False
 

@@ -1,7 +1,5 @@
 """Generates ``kv-cluster``'s completion scripts from ``SUBCOMMANDS``, with the library shtab."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Final
 

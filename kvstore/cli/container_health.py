@@ -4,8 +4,6 @@ It takes the port and the TLS files from the arguments of the node's or proxy's 
 no password. A container that runs neither program counts as healthy.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

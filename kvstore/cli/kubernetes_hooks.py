@@ -25,8 +25,6 @@ A revision without users has no set-users job. Its before-upgrade and before-rol
 ABSENT_ACL_FILE instead, and delete the users that came from that file.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

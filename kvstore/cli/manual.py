@@ -4,8 +4,6 @@ In a source checkout, the pages are read where they are. For an installed packag
 ``manual_build.py`` copies them into ``kvstore/manual/``, keeping their relative paths.
 """
 
-from __future__ import annotations
-
 import pydoc
 import re
 import shutil

@@ -4,8 +4,6 @@
 tree, and can't import ``kvstore`` at that point.
 """
 
-from __future__ import annotations
-
 import runpy
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Lets ``kv-cluster manual`` explain a problem code (NODE_DOWN) or an alert (NodeIsDown)."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from textwrap import dedent, fill

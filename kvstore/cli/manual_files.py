@@ -3,8 +3,6 @@
 The build runs this module on its own, so it must not import anything from ``kvstore``.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The vocabulary of the manual's search: stopwords, synonyms, and the full-text index."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Iterable

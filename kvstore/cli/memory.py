@@ -3,8 +3,6 @@
 ``kvstore/store/commands/memory_report.py`` builds the report.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -1,7 +1,5 @@
 """What ``kv-cluster`` prints: reports, progress, the status, and the live views."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -7,8 +7,6 @@ directory. If ``KV_ENDPOINTS`` names a different cluster, the subcommand is refu
 ``expected_endpoints`` carries the variable's value for that check.
 """
 
-from __future__ import annotations
-
 import argparse
 import difflib
 import os

@@ -4,8 +4,6 @@ It is the single source of the parser (``parsing.py``), of each ``--help`` and
 of the shell completion (``completion.py``).
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """``kv-cluster top``: displays the reply of the TOP command as tables, once or live."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import select

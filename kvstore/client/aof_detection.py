@@ -6,8 +6,6 @@ opposite, because they are coarse, and copying a file changes them. So the loade
 AOF.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from mmap import ACCESS_READ, mmap

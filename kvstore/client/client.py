@@ -9,8 +9,6 @@ Any number of threads and forked processes may share a client. It starts a threa
 silent node, and one for each distributed lock that it holds (``lock.py``).
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 import time
@@ -517,7 +515,7 @@ class KVStoreClient:
         except OSError as error:
             raise NoPrimaryError(f"{address}: {describe_os_error(error)}") from error
 
-    def open_subscription(self, *argv: Argument) -> Generator[Reply, None, None]:
+    def open_subscription(self, *argv: Argument) -> Generator[Reply]:
         """Send SUBSCRIBE, PSUBSCRIBE or SSUBSCRIBE, and yield the confirmations and the messages.
 
         It continues at another node after a failure, without a gap or a duplicate. If no node can

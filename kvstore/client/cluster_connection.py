@@ -4,8 +4,6 @@ That package decides when a request is sent again, and where. This class supplie
 the login, and turns the package's failures into the errors of ``kvstore.errors``.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

@@ -5,15 +5,13 @@ Rule 2: a flag overrides the environment. Flags that contradict each other or a 
 Rule 3: no message repeats a password.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.client.client import DEFAULT_NODES
 from kvstore.client.login import (
@@ -26,8 +24,6 @@ from kvstore.settings.address import Address, parse_host, parse_port
 from kvstore.settings.endpoints import DEFAULT_PORT, ENDPOINTS_VARIABLE
 from kvstore.text.manual_links import MANUAL, HelpFormatter, cluster_command
 from kvstore.version import VERSION
-
-T = TypeVar("T")
 
 DEFAULT_HOST: Final = "127.0.0.1"
 # Empty connection options, for ``parse_endpoints`` to fill in from a URL. The database is -1, so
@@ -236,7 +232,7 @@ def _add_login_flags(parser: argparse.ArgumentParser) -> None:
     add("--key", type=Path, metavar="FILE", help="With --cert: its key. (default: $KV_TLS_KEY)")
 
 
-def _argument_type(parse: Callable[[str], T]) -> Callable[[str], T]:
+def _argument_type[T](parse: Callable[[str], T]) -> Callable[[str], T]:
     """Wrap ``parse`` so that argparse shows the message of its ValueError.
 
     By default argparse shows the rejected value instead, which may contain a password.

@@ -5,8 +5,6 @@ have written it: a resumed load repeats its last batch, and a file may name a ke
 is recognized by its value, so the load needs no record of what it has written.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from functools import cached_property

@@ -1,7 +1,5 @@
 """The sockets with which the client library drives ``kvstore.failover``, and their errors."""
 
-from __future__ import annotations
-
 import ssl
 import weakref
 from collections import deque

@@ -11,12 +11,10 @@ text, and unique. A mapping with a binary or repeated name is therefore written 
 ``kvstore/manager/import_export.py`` writes these fields, and ``kvstore/client/jsonl_record_parser.py`` reads them.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable, Iterable, Iterator
 from math import isfinite
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from kvstore.client.json_fields import (
     UNIX_MS_MIN,
@@ -41,8 +39,6 @@ from kvstore.store.data.rdb.serialization import (
     StreamValue,
 )
 from kvstore.store.data.stream.ids import format_id, parse_id
-
-T = TypeVar("T")
 
 COLLECTION_KINDS: Final = ("list", "set", "hash", "sorted_set", "stream")
 FIELD_EXPIRIES_FIELD: Final = "fields_expire_ms"
@@ -212,7 +208,7 @@ def _read_pairs(value: object) -> Iterator[tuple[bytes, object]]:
         yield _read_bytes(pair[0]), pair[1]
 
 
-def _read_mapping(value: object, read: Callable[[object], T]) -> dict[bytes, T]:
+def _read_mapping[T](value: object, read: Callable[[object], T]) -> dict[bytes, T]:
     """Parse a JSON object or a list of (name, value) pairs.
 
     Raises ValueError if a name occurs twice with different values.

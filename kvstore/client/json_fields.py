@@ -4,8 +4,6 @@ A number must be a JSON number, because text such as "3.600" has different meani
 countries. The parsers of fields raise ValueError, with a message that begins with the value.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterable, Mapping

@@ -8,23 +8,19 @@ they may be the user's own data, but the warning suggests ``expires_ms`` or ``da
 ``kvstore/manager/import_export.py`` writes such lines, and has examples of them.
 """
 
-from __future__ import annotations
-
 import codecs
 import difflib
 import json
 import re
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from kvstore.client import json_collections, json_fields
 from kvstore.client.json_fields import all_pairs, preview
 from kvstore.errors import BadRequestError
 from kvstore.protocol.json_values import FloatWithSourceText, text_or_json_bytes
 from kvstore.store.data.rdb.serialization import RdbValue
-
-T = TypeVar("T")
 
 # The fields that can hold the value, each with the Redis type that it creates.
 _TYPES: Final[dict[str, str]] = {
@@ -192,7 +188,7 @@ def _ignored_field_note(name: str) -> str:
     return f"The field {name!r:.40} means nothing here and is left out."
 
 
-def _optional_field(fields: dict[str, Any], name: str, parse: Callable[[object], T]) -> T | None:
+def _optional_field[T](fields: dict[str, Any], name: str, parse: Callable[[object], T]) -> T | None:
     """The value of an optional field; None if it has none. Raises BadRequestError."""
     try:
         return None if fields.get(name) is None else parse(fields[name])

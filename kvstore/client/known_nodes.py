@@ -10,8 +10,6 @@ addresses, so it must have been restored or bootstrapped again. The client conti
 Rule 3: the client prefers the primary, which answers fastest, unless that has lately failed.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Sequence

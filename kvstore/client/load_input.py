@@ -3,8 +3,6 @@
 A file of another kind is refused, with advice on what to do with it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

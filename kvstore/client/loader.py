@@ -13,8 +13,6 @@ keys with another value, and it leaves out a key that somebody else creates whil
 interrupted.
 """
 
-from __future__ import annotations
-
 import codecs
 import json
 import os

@@ -13,8 +13,6 @@ Rule 4: a process that is paused cannot notice the loss in time. Only ``Lock.fen
 token, protects against that.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import threading

@@ -12,8 +12,6 @@ users of the machine can read a command line.
 | ``KV_TLS_CERT``, ``KV_TLS_KEY`` | the client's own certificate, if the cluster asks for one |
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import socket

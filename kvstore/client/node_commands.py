@@ -4,8 +4,6 @@ The client library sends every command to the primary. But a user who names a no
 expects these commands to run on that node.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import closing, suppress

@@ -1,14 +1,12 @@
 """``NodeConnection``: a connection to one node, without failover, and helpers for its replies."""
 
-from __future__ import annotations
-
 import math
 import selectors
 import socket
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.client.login import Login
 from kvstore.errors import (
@@ -26,7 +24,6 @@ from raft.util.json_input import parse_json
 
 JSONValue = None | bool | int | float | str | Sequence["JSONValue"] | Mapping[str, "JSONValue"]
 
-T = TypeVar("T")
 
 RECEIVE_BYTES: Final = 64 * 1024
 
@@ -150,7 +147,7 @@ def seconds_until(deadline: float) -> float:
 # ---- Replies -------------------------------------------------------------------------------------
 
 
-def expect_type(kind: type[T], reply: Reply) -> T:
+def expect_type[T](kind: type[T], reply: Reply) -> T:
     """Return ``reply`` if it is of type ``kind``.
 
     An error reply is raised, and a reply of any other type raises ProtocolError.

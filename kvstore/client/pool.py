@@ -5,8 +5,6 @@ and a signal handler that uses the client would wait for the very call that it i
 each step on shared data is one atomic operation of a list.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading
@@ -72,7 +70,7 @@ class ConnectionPool:
             self.close()
         return replies
 
-    def subscribe(self, request: Request) -> Generator[Reply, None, None]:
+    def subscribe(self, request: Request) -> Generator[Reply]:
         """Subscribe on a connection of its own, which is closed with the generator."""
         self.check_open()
         with closing(self._new_connection(self._options)) as connection:

@@ -1,7 +1,5 @@
 """The prompt's HELP, its completions, and its hints for unknown commands."""
 
-from __future__ import annotations
-
 import difflib
 import shutil
 from textwrap import fill

@@ -1,7 +1,5 @@
 """The short table that a terminal shows for a node's reply to STATUS."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -9,8 +9,6 @@ command that was meant for a transaction never runs outside of it, or without it
 Rule 3: the prompt never retries an EXEC.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from typing import Final

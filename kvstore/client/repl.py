@@ -6,8 +6,6 @@ stored verbatim, so ``'{"a": 1}'`` stores a JSON object. ``AUTH`` and ``SELECT``
 commands, whichever node answers them.
 """
 
-from __future__ import annotations
-
 import difflib
 import json
 import os

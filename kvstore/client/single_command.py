@@ -4,8 +4,6 @@ The arguments are sent as they are. A terminal shows the reply as the prompt doe
 gets the stored bytes unescaped, and a line for each element, as from ``redis-cli``.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

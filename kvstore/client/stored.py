@@ -4,8 +4,6 @@ Nothing is cached, so several applications may change a collection at the same t
 are a single request. Elements are JSON values, as in ``KVStoreClient.set``.
 """
 
-from __future__ import annotations
-
 from collections.abc import (
     ItemsView,
     Iterable,

@@ -1,7 +1,5 @@
 """SUBSCRIBE for ``kv-client``. If messages were missed, it says so and subscribes again."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 from kvstore.client.client import KVStoreClient
@@ -10,7 +8,7 @@ from kvstore.errors import ChangesGoneError
 from kvstore.protocol.replies import Argv, Reply
 
 
-def subscribe(client: KVStoreClient, argv: Argv) -> Generator[Reply, None, None]:
+def subscribe(client: KVStoreClient, argv: Argv) -> Generator[Reply]:
     """Yield the confirmations and the messages, without end. Raises KVError."""
     while True:
         try:

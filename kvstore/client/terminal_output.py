@@ -6,8 +6,6 @@ Rule 2: a broken pipe, a full disk or a lost terminal never aborts work that is 
 (``safe_printer``).
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import json

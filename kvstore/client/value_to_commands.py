@@ -1,7 +1,5 @@
 """Builds the requests that set a key to a value of any type."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Final

@@ -12,8 +12,6 @@ Rule 3: the primary is the busiest node, so it is tried last.
 Each watch has its own connection, and starts no thread.
 """
 
-from __future__ import annotations
-
 import os
 import time
 import weakref
@@ -129,7 +127,7 @@ class Changes(Iterator[Change]):
         try:
             self._handle_messages(self._connection.pushes(IDLE_TIMEOUT_S))
         # Just disconnect. The next call reconnects, and raises if the problem persists.
-        except (OSError, KVError):
+        except OSError, KVError:
             self._disconnect()
 
     def _handle_messages(self, messages: Iterable[Reply]) -> None:

@@ -15,8 +15,6 @@ the first attempt was executed, or still will be. So any request can be retried 
 the reply to ``_CLAIM`` is lost, the claimed task starts when its lease has expired.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math
@@ -30,7 +28,7 @@ from datetime import datetime
 from functools import cache
 from importlib.util import find_spec
 from traceback import format_exception
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import django
 import redis
@@ -84,7 +82,6 @@ __all__ = ["TaskBackend", "TaskResultDoesNotExist", "task_backends"]
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 # A node that hangs is abandoned after this time.
 _SOCKET_TIMEOUT_S: Final = 5.0
@@ -367,7 +364,7 @@ class TaskBackend(BaseTaskBackend):
     def _key(self, kind: str, name: str) -> str:
         return f"django-tasks:{self.alias}:{kind}:{name}"
 
-    def _request_with_retry(self, request: Callable[[redis.Redis], T]) -> T:
+    def _request_with_retry[T](self, request: Callable[[redis.Redis], T]) -> T:
         """Call ``request`` with one node's client after another, until one gives a reply.
 
         The request must be safe to repeat, because a node may have executed it without replying.

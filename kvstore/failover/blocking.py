@@ -1,23 +1,19 @@
 """What the drivers with blocking I/O share: they run this package's coroutines without a loop."""
 
-from __future__ import annotations
-
 import _thread
 import socket
 import threading
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.failover.errors import LinkError
 from kvstore.failover.link import FailoverOptions
 from kvstore.failover.nodes import KnownNode
 
-T = TypeVar("T")
-
 SILENCE_TIMEOUT_S: Final = 1.0  # the libraries' default for ``FailoverOptions.silence_s``
 
 
-def complete(coroutine: Coroutine[Any, Any, T]) -> T:
+def complete[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never suspends, and return its result."""
     try:
         coroutine.send(None)
@@ -30,7 +26,7 @@ def address_count(node: KnownNode) -> int:
     """Return how many IP addresses the host has. A blocking connect tries each in turn."""
     try:
         return len(socket.getaddrinfo(node.host, node.port, type=socket.SOCK_STREAM)) or 1
-    except (socket.gaierror, UnicodeError):
+    except socket.gaierror, UnicodeError:
         return 1
 
 

@@ -6,8 +6,6 @@ that is far ahead of its own time, so a mocked clock would make writes fail.
 Importing ``time.monotonic`` by name is not enough, because freezegun replaces such imports too.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Requests in RESP, and what the client has to know about each command."""
 
-from __future__ import annotations
-
 import math
 import re
 import sys
@@ -125,7 +123,7 @@ def with_rest_of_timeout(request: Request, waited_s: float) -> bytes:
     try:
         at, units_per_s = _timeout_position(name, arguments)
         timeout_s = float(arguments[at]) / units_per_s
-    except (ValueError, IndexError):  # malformed: let the node report the error
+    except ValueError, IndexError:  # malformed: let the node report the error
         return data
     if not 0 < timeout_s < _TIMEOUT_S_MAX:
         return data

@@ -13,8 +13,6 @@ that node, such as a lagging log or a wrong certificate.
 Rule 4: a broken connection does not show that its node has failed, so the same node is tried again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, ClassVar, Final, NoReturn
 

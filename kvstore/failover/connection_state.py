@@ -4,8 +4,6 @@ The state is updated only when a reply is read. So it is always the state just b
 unanswered request, which is where the next node has to continue.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from kvstore.failover.commands import STATEFUL, Request, pack, unpack

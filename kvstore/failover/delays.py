@@ -7,8 +7,6 @@ Rule 2: a delay of more than HANG_S is a failure and not noise, so it does not r
 Threads share this without a lock, because each update is a single assignment.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -27,14 +27,12 @@ Threads share a detector without a lock, because a fork or an exception from a s
 leave a lock held.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from kvstore.failover.clock import TIMER_ERROR_S, now_s, ran_late
 from kvstore.failover.commands import pack
@@ -48,8 +46,6 @@ from kvstore.failover.errors import (
 )
 from kvstore.failover.silence import Silence
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
-
-T = TypeVar("T")
 
 # One probe (ONCE PROBE) asks the node about at most this many connections. A probe is sent without
 # a login, so it must fit into the node's limit of 16 KiB for such requests.
@@ -399,7 +395,7 @@ class Detector:
         """Return the probe's timeout. It grows after each timeout, as the node may be far away."""
         return prober.silence_s * min(self._timeout_factor, _TIMEOUTS_MAX)
 
-    async def _wait(
+    async def _wait[T](
         self, prober: Prober, step: Callable[[float], Awaitable[T]], *, can_go_on: bool = True
     ) -> T:
         """Await one step of a probe: connecting, or reading the reply.
@@ -439,7 +435,7 @@ class Detector:
                         self._silent_verdicts = 0
                 return result
 
-    async def _wait_and_suspect(
+    async def _wait_and_suspect[T](
         self,
         prober: Prober,
         step: Callable[[float], Awaitable[T]],

@@ -15,8 +15,6 @@ subscribed. So the class ``Refresher`` also fetches the list every second, in th
 is no lock, because each update is a single assignment.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import logging
 from contextlib import suppress

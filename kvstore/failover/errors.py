@@ -4,8 +4,6 @@ Applications never see these exceptions, because ``kvstore.redis`` and the proxy
 their own errors.
 """
 
-from __future__ import annotations
-
 import ssl
 from typing import Final
 

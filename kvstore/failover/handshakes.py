@@ -26,8 +26,6 @@ There is no lock, because each change is one atomic list operation. At worst, a 
 connection too many.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from bisect import bisect

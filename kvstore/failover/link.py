@@ -17,8 +17,6 @@ Rule 4: a subscriber can't tell a node that hangs from a quiet channel. So while
 the detector probe a silent node as often as a request would. One probe serves all subscribers.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

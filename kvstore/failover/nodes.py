@@ -5,8 +5,6 @@ detector. There is no lock, because a fork could leave one held. Instead, each u
 assignment.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import threading

@@ -1,7 +1,5 @@
 """The caller's deadline, and the failures of a connection since it last worked."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from dataclasses import dataclass

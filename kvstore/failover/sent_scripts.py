@@ -12,8 +12,6 @@ Rule 2: memory is bounded, for a connection and for the process. Beyond that, th
 used scripts are forgotten.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import OrderedDict
 from collections.abc import Iterable

@@ -22,8 +22,6 @@ Rule 6: a blocking XREAD is sent with the id of the stream's last entry in place
 sent again after a failover, ``$`` would mean a later entry, and those in between would be skipped.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import secrets

@@ -13,8 +13,6 @@ message that does not arrive.
 Rule 2: as soon as any byte arrives on the connection, its ``Silence`` is discarded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final

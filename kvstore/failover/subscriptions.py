@@ -13,8 +13,6 @@ confirmation is sent again, and the confirmations that the application already h
 Rule 3: the application never sees a position.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from kvstore.failover.commands import REPEATABLE, Request, pack, unpack

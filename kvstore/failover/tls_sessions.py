@@ -1,7 +1,5 @@
 """``SharedContext``: an ``ssl.SSLContext`` that many connections share, with session resumption."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from dataclasses import dataclass

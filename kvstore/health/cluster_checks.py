@@ -9,8 +9,6 @@ Rule 1: a node is reported as down only if neither the tool nor any other node c
 Rule 2: only nodes that have answered the tool count toward the number of tolerated failures.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final

@@ -12,8 +12,6 @@ keeps clients from being served. Report it with ``set_alarm`` or in ``node_check
 ``tests/kvstore/health/test_matrix.py`` that provokes the problem and applies its cure.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final
 

@@ -7,10 +7,8 @@ Rule 2: a node of level 11 may report no dependencies, and nothing is concluded 
 ``kvstore/node/watchdog/dependency_checks.py`` finds out what a node has.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvstore.health.codes import Code
 from kvstore.health.problems import Problem
@@ -21,7 +19,7 @@ PYTHON: Final = "python"  # runs the child processes for scripts, backups, uploa
 OK: Final = "ok"
 
 # Maps each dependency that a node needs to OK, or to a sentence that says what is wrong with it.
-Dependencies: TypeAlias = Mapping[str, str]
+type Dependencies = Mapping[str, str]
 
 
 def list_missing(dependencies: Dependencies) -> dict[str, str]:

@@ -6,8 +6,6 @@ the field ``progress`` of STATUS. Only the primary reports that a node is receiv
 the manager's timeouts while a step makes progress.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final

@@ -1,7 +1,5 @@
 """One node's health checks: the problems that it observes, and whether it is ready for clients."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """``Problem``, the merging of several nodes' problems into one list, and its one-line summary."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace

@@ -4,8 +4,6 @@ Most of it comes from each node's reply to CLUSTER without arguments. That reply
 status and the list of members.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 

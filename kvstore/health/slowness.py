@@ -14,8 +14,6 @@ Rule 4: round trips to a node that does not answer are ignored, because they say
 speed of the network.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from operator import itemgetter
 from typing import Final, NamedTuple

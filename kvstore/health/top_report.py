@@ -5,8 +5,6 @@ Keys, arguments and names are text, in which each byte that is not valid UTF-8 b
 surrogate (PEP 383).
 """
 
-from __future__ import annotations
-
 from typing import Any, NotRequired, TypedDict
 
 

@@ -4,8 +4,6 @@ It imports a file's users into a running cluster, and chooses its own login for 
 created with ``--acl-file``.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ A length of 0 ends them. After ``BACKUP WHOLE`` the node's unapplied log entries
 form.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

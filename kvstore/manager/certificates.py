@@ -11,8 +11,6 @@ Nodes pick up renewed files without a restart.
     client/...             a certificate and key for clients, in case the nodes require one
 """
 
-from __future__ import annotations
-
 import secrets
 import socket
 from collections.abc import Iterable, Sequence

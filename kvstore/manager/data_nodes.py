@@ -1,7 +1,5 @@
 """``DataNodes``: sends a command to any node that holds data, and parses the JSON reply."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

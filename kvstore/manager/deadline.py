@@ -10,8 +10,6 @@ copying data. The code calls such work a *step* (``kvstore/health/long_steps.py`
 gives a timeout, it replaces both defaults.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable
 from typing import Final

@@ -15,8 +15,6 @@ Unix time, if the key expires. ``kvstore/client/json_collections.py`` defines th
 ``kv-client --load``.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable, Iterator, Sequence

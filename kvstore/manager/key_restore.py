@@ -8,8 +8,6 @@ key that a client creates after the count is safe too.
 Rule 2: a key appears whole or not at all. So an interrupted restore can simply be repeated.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence

@@ -10,8 +10,6 @@ that file may describe an earlier start. These sources are tried in order:
 Otherwise the last start is not known. Nothing here changes a file.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

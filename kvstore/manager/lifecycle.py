@@ -3,8 +3,6 @@
 The caller holds ``cluster.lock`` for every change. ``manager.py`` has the rules.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterable, Sequence

@@ -5,8 +5,6 @@ node has bootstrapped the cluster. Every other node is recorded before its proce
 no process is ever forgotten. A manager locks ``cluster.lock`` while it makes changes.
 """
 
-from __future__ import annotations
-
 import fcntl
 import itertools
 import json
@@ -158,7 +156,7 @@ class LocalNode:
         """
         try:
             return self.identity().get("cluster_id", "")
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             # The identity file is damaged or unreadable. Don't return "", because callers would
             # take the directory for empty. The node itself reports the damage when it starts.
             return None
@@ -290,7 +288,7 @@ class ClusterRecord:
                 tuple(map(str, record.get("server_args", ()))),
                 str(record.get("aside", "")),
             )
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except PermissionError as error:
             raise ManagerError(

@@ -24,8 +24,6 @@ The data directory holds ``cluster.json``, ``cluster.lock``, and for each node:
     node1.pid    exists from the start of its process until an orderly stop
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

@@ -1,7 +1,5 @@
 """Adds a member on this host, or replaces a lost one. The caller holds ``cluster.lock``."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

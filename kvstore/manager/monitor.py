@@ -1,7 +1,5 @@
 """Restarts a node whose process has died, after a backoff. The caller holds ``cluster.lock``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final

@@ -4,8 +4,6 @@ Commands normally go to the node's client port. After ``use_cluster_secret`` the
 port, where the cluster secret takes the place of a user and a password.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Iterator, Mapping

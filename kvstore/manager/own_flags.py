@@ -14,8 +14,6 @@ Rule 3: the manager never guesses a flag's value. If one is unknown, it refuses 
 Rule 4: the manager prints the flags that it keeps and drops, but no value that may be secret.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path

@@ -11,8 +11,6 @@ Rule 3: only the cluster's own DNS zone decides between the two. The pods' names
 the resolver also tries them outside the cluster, and the answer from there says nothing about the pod.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 from collections.abc import Sequence

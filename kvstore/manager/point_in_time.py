@@ -5,8 +5,6 @@ then either writes that data as a backup for a new cluster, or gives it to
 ``kvstore/manager/key_restore.py``, which copies selected keys into a running cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime

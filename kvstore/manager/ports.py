@@ -1,7 +1,5 @@
 """Finds free ports, also while other processes do the same, as in parallel test runs."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 from collections import deque

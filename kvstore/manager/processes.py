@@ -10,8 +10,6 @@ Rule 3: a process that has a node's lock file open and listens on the node's por
 if no manager started it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time
@@ -386,7 +384,7 @@ def process_start_time(process: psutil.Process) -> dict[str, object]:
         # itself contain spaces and parentheses.
         fields = (PROC / str(process.pid) / "stat").read_bytes().rpartition(b")")[2].split()
         return {"boot_id": boot_id, "start_ticks": int(fields[22 - 3])}
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return {"create_time": process.create_time()}  # there is no /proc, as on macOS
 
 

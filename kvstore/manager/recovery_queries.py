@@ -6,8 +6,6 @@ an entry with the same index and term, then the two logs are identical up to tha
 Matching, Raft paper 5.3).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -129,7 +127,7 @@ def _await_commit(primary: Address, term: int, deadline: float) -> int | None:
             status = query_node(primary, "STATUS")
             index = index or int(str(status.get("last_index")))
             commit_index = int(str(status.get("commit_index")))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         if status.get("term") != term or status.get("last_term") != term:
             return None

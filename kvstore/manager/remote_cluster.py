@@ -4,8 +4,6 @@ One node that answers is enough: it names the other members. Nothing here needs 
 files; ``kvstore/manager/manager.py`` adds what can be done on the nodes' own host.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Bootstraps a new cluster from a backup, and completes or undoes an interrupted restore."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace

@@ -4,8 +4,6 @@ The tool and the node each prove that they know the cluster secret, as when a no
 itself is never sent. ``kvstore/manager/node_client.py`` finds the port and parses the reply.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

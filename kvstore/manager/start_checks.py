@@ -1,7 +1,5 @@
 """Refuses a start that is bound to fail, or that would leave existing data unserved."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -5,8 +5,6 @@ A node's reply to ``CLUSTER`` has its own state, the other members, and which of
 displays the result.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor

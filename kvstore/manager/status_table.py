@@ -1,7 +1,5 @@
 """Renders the cluster's status as a table that fits a terminal of 80 columns."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 import time

@@ -1,7 +1,5 @@
 """Parses and formats the times that operators type and read."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, time, timedelta
 from typing import Final
@@ -26,7 +24,7 @@ def parse_time(text: str, now: datetime) -> datetime:
             text = f"{now.astimezone(zone):%Y-%m-%d} {text}"  # Add today's date in that zone.
         if ":" in text:  # Reject a date without a time of day.
             return datetime.fromisoformat(text).astimezone()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         pass
     raise ValueError(TIME_FORMAT_HINT)
 

@@ -4,8 +4,6 @@ Pure functions: a server validates a request with them before it reaches the log
 parses the same arguments again when it applies the entry.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@
 checks the tags.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 

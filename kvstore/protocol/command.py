@@ -11,17 +11,13 @@ Rule 2: a Command and its options are never modified, because it may be executed
 run or a retry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS
 from kvstore.protocol.replies import Argv
-
-_Options = TypeVar("_Options")
 
 
 class Command(list[bytes]):
@@ -38,9 +34,9 @@ class Command(list[bytes]):
     tag: BatchTag | None
 
 
-def options_of(argv: Argv, parse: Callable[[Argv], _Options]) -> _Options:
+def options_of[OptionsT](argv: Argv, parse: Callable[[Argv], OptionsT]) -> OptionsT:
     """Return a request's parsed options. Calls ``parse`` unless ``argv`` is already parsed."""
-    options: _Options = argv.options if type(argv) is Command else parse(argv)
+    options: OptionsT = argv.options if type(argv) is Command else parse(argv)
     return options
 
 

@@ -7,8 +7,6 @@ wording, so the server must not change it.
 The client package ships this module, so it imports nothing else from this project.
 """
 
-from __future__ import annotations
-
 import re
 from enum import Enum
 from typing import Final

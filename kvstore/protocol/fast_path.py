@@ -5,8 +5,6 @@ and all values, are sliced out of the received bytes at once. SETs stay in wire 
 to the log and the other nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import ClassVar, Final, overload
 

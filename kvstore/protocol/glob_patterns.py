@@ -5,8 +5,6 @@ stalls the whole node. This module therefore avoids the usual worst case, in whi
 with the pattern's length times the key's length.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The hash slot of a key, by which Redis Cluster assigns keys to shards."""
 
-from __future__ import annotations
-
 import binascii
 
 

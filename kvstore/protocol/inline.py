@@ -3,8 +3,6 @@
 It imports nothing of ours, because the client package ships it for ``kvstore.proxy``.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -11,8 +11,6 @@ decoding it would lose one of the values.
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

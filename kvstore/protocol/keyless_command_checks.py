@@ -4,8 +4,6 @@ Each check raises BadRequestError or TooLargeError. ``kvstore/store/commands/ser
 assigns the checks to their commands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -10,8 +10,6 @@ This module does no I/O. Commands record their events while they run
 commit, in the order of the log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Final

@@ -3,8 +3,6 @@
 They are part of the protocol: clients and nodes of different releases rely on them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 UNAUTHENTICATED_BYTES_MAX: Final = 16 * 1024  # the largest request before a login

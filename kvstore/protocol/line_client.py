@@ -8,8 +8,6 @@ For commands on data, use the full client library instead. The server's own code
 library.
 """
 
-from __future__ import annotations
-
 import socket
 from typing import Final
 

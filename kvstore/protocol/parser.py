@@ -8,8 +8,6 @@ This module does no I/O. Read on in ``kvstore/store/commands/request_parser.py``
 ``kvstore/protocol/resp.py`` and ``kvstore/store/commands/text_protocol.py``.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.errors import KVError

@@ -3,19 +3,14 @@
 No I/O. ``kvstore/store/state/store.py`` makes replies; ``kvstore/protocol/resp.py`` and ``kvstore/store/commands/text_protocol.py`` write them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import reduce
 from operator import iadd
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.errors import KVError
-
-_Error = TypeVar("_Error", bound=Exception)
-_Item = TypeVar("_Item")
 
 # A request: the command's name, then its arguments.
 Argv = Sequence[bytes]
@@ -188,7 +183,7 @@ Reply = (
 )
 
 
-def concatenated(rows: Iterable[Iterable[_Item]]) -> list[_Item]:
+def concatenated[ItemT](rows: Iterable[Iterable[ItemT]]) -> list[ItemT]:
     """Flatten lists into one list, without a Python-level loop over the elements."""
     return reduce(iadd, rows, [])
 
@@ -252,7 +247,7 @@ def result_size_bytes(result: tuple[Reply, int]) -> int:
     return result.size_bytes if type(result) is SizedResult else reply_size_bytes(result[0])
 
 
-def without_traceback(error: _Error) -> _Error:
+def without_traceback[ErrorT: Exception](error: ErrorT) -> ErrorT:
     """Remove the traceback from a caught error, so that it can be kept as a value such as a reply.
 
     The error and the frames in its traceback form a reference cycle. The cycle would keep the

@@ -8,8 +8,6 @@ This module does no I/O. Servers use it through ``kvstore/store/commands/request
 client library uses it directly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
@@ -579,7 +577,7 @@ def _string_columns(items: Sequence[Any]) -> list[_Column]:
     try:
         headers = itemgetter(*map(len, items))(_BULK_HEADER_LINES)
         b"".join(items)  # the fastest way to check that all these short items are bytes
-    except (IndexError, TypeError):
+    except IndexError, TypeError:
         return []
     return [headers, items, _CRLF]
 

@@ -9,8 +9,6 @@ their numbers. No byte is lost: one that is not valid UTF-8 becomes a lone surro
 A reply may be gigabytes long, so it is converted piece by piece. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import codecs
 import json
 from typing import Final

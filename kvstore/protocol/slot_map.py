@@ -1,7 +1,5 @@
 """After a migration to another store, such as a Redis Cluster: which node has which hash slots."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

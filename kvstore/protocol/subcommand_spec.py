@@ -4,8 +4,6 @@ The arity check, the reply to ``CONFIG HELP``, and the names in ACL rules and st
 from it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.protocol.replies import Reply, SimpleString

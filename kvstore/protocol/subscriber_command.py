@@ -3,8 +3,6 @@
 ``kvstore/store/state/subscriptions.py`` explains the command, and applies it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The three kinds of pub/sub subscriptions."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 from kvstore.protocol.replies import Argv

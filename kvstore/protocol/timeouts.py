@@ -21,8 +21,6 @@ The assertions below check the order of these timeouts. ``tests/kvstore/protocol
 checks it for timeouts in modules that can't import each other.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 # The cluster drops a client's session this long after the client's last command. From then on, the

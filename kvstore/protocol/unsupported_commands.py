@@ -4,8 +4,6 @@ ACL rules may name them (``kvstore/node/access/command_rules.py``), and errors e
 added to this server, remove it from MISSING_COMMANDS.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The exception with which a command declines to run on the event loop (docs/adr/0034)."""
 
-from __future__ import annotations
-
 
 class WouldBlockError(Exception):
     """A command would have to wait, but is running on the event loop.

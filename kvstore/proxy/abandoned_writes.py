@@ -15,8 +15,6 @@ library can't finish its retry then.
 ``sent_writes.py`` computes the *digest* that stands for a write here.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from itertools import islice

@@ -28,8 +28,6 @@ reply. This timeout does not apply to a subscriber with unread messages, or whil
 blocking pop is on its way. ``kvstore/system/keepalive.py`` decides when a client's host is gone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import socket

@@ -1,7 +1,5 @@
 """The states and transitions of a ``ProxyClient``, an application's connection to the proxy."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import IntEnum, auto
 from typing import Final

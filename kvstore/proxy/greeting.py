@@ -4,8 +4,6 @@ It is sent before any login, so that a node of another cluster never gets a pass
 ``kvstore/node/server_commands/once_commands.py`` has the node's side.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from kvstore.failover.commands import pack

@@ -5,8 +5,6 @@ ignores the cluster, because restarting the proxy during an outage would only di
 clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import closing, suppress

@@ -7,8 +7,6 @@ A slice is written only while the transport's buffer is empty, and at most one i
 the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """``NodeSocket``: one asyncio connection to a node, and ``Connector``, which opens it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

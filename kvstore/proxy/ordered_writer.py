@@ -4,8 +4,6 @@ When a write times out, a Redis library closes the connection and goes on with a
 timed-out write must not take effect after the requests on the new connection.
 """
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 

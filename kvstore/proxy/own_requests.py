@@ -3,8 +3,6 @@
 Each uses a new connection, because the client that it concerns has disconnected or does not answer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

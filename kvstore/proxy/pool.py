@@ -43,8 +43,6 @@ without the pool.
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A *spare* waits to be borrowed. An *anchor* is never lent. It stays logged in as
 the proxy notices when a node kills that user's connections. ``pool.py`` explains both.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -5,8 +5,6 @@ Every other request is *short*. A connection on which a worker waits is *blocked
 are *shared*, because they are likely to come back soon.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from typing import Final, Protocol

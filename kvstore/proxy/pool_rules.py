@@ -4,8 +4,6 @@ After a command that is not listed here, the client keeps its connection to the 
 a newer node's commands are safe with an older proxy. No I/O.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from enum import StrEnum, auto
 from typing import Final, NamedTuple

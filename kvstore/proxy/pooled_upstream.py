@@ -21,8 +21,6 @@ Rule 4: a borrowed connection may lead to a node that lacks the client's Lua scr
 loads them first. Before a WAIT, it tells the node that the client has written on other connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Sequence

@@ -18,8 +18,6 @@ expire before an unresponsive client is declared gone (``kvstore/system/keepaliv
 proxy renews the session while the element is on its way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import logging

@@ -5,8 +5,6 @@ like any array reply. The proxy still has to match replies to requests, because 
 may also send writes. ``kvstore/failover/subscriptions.py`` keeps what a failover needs.
 """
 
-from __future__ import annotations
-
 import re
 from enum import Enum, auto
 from typing import Final

@@ -13,8 +13,6 @@ any writes twice. So in a pipeline with a write, even long frames are buffered u
 complete. A transaction that only reads is no write.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any, Final

@@ -4,8 +4,6 @@ A *frame* is one whole reply or push, in RESP2 or RESP3. The proxy passes most f
 are.
 """
 
-from __future__ import annotations
-
 from io import BytesIO
 from operator import eq
 from typing import Any, Final

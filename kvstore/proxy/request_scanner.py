@@ -6,8 +6,6 @@ Rule 2: memory is proportional to the bytes received, not to the sizes that head
 is linear too, except that an incomplete line, of at most 64 KiB, is scanned again.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -16,8 +16,6 @@ longer than BURST_S_MAX, it is from a client that multiplexes its calls, and has
 far. Their writes are then forgotten.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import deque
 from collections.abc import Iterator

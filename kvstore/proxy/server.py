@@ -6,8 +6,6 @@ new clients from waiting that long, a stopping proxy serves them itself until th
 closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

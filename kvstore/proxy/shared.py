@@ -1,7 +1,5 @@
 """``Shared``: the cluster, the options and the counters of all connections of the proxy."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,8 +4,6 @@ Such a request waits until all earlier requests are answered, and is then the on
 the proxy knows the connection's exact state, and never has to reorder replies.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

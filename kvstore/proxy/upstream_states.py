@@ -1,7 +1,5 @@
 """The states of an ``Upstream``, the proxy's connection to a node, and all their transitions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import IntEnum, auto
 from typing import Final

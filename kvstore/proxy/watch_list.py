@@ -10,8 +10,6 @@ node fails, all its idle connections are queued to reconnect.
 Rule: any code that gives a connection a deadline must put it on the list. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import NamedTuple, Protocol
 

@@ -5,8 +5,6 @@ starts a health check of the node. If the node has failed, the watchdog moves it
 another node. Idle connections are not visited (see ``watch_list.py``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

@@ -20,8 +20,6 @@ Rule 4: one waiting client sends ONCE FENCE on behalf of all. Otherwise a thousa
 each cancel the writes of a thousand leavers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine

@@ -12,8 +12,6 @@ Safe retries need this project's ONCE commands. If the server lacks them, as Red
 client behaves like redis-py. The code calls such a server *plain*.
 """
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 
 if find_spec("redis") is None:

@@ -6,8 +6,6 @@ here solve both by overriding private methods. So this module refuses releases o
 that it was not tested with.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

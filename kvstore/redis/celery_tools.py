@@ -5,8 +5,6 @@ Each of these tools reads the broker's URL itself, and has no setting for anothe
 ``kvstore.redis`` keep their usual broker and RedBeat client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterable, Mapping

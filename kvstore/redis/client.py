@@ -1,7 +1,5 @@
 """The blocking (not asyncio) connection, pools and client of ``kvstore.redis``."""
 
-from __future__ import annotations
-
 import select
 import socket
 import sys

@@ -14,8 +14,6 @@ uncertain, so the connection is closed. Depending on where the exception strikes
 ``retry.py`` or the pool closes it. The exception reaches the application unchanged.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import math
@@ -505,7 +503,7 @@ class RedisPyConnection(FailoverConnection):
                     return None
                 if (result := await read()) is not PENDING:
                     return result
-            except (exceptions.AuthenticationError, exceptions.BusyLoadingError):
+            except exceptions.AuthenticationError, exceptions.BusyLoadingError:
                 # redis-py counts authentication errors and LOADING as connection errors. Here they
                 # are ordinary replies to the caller's request, so do not fail over. After ONCE
                 # HELLO, a node never answers LOADING itself, so that error can only come from a Lua
@@ -584,7 +582,7 @@ class RedisPyConnection(FailoverConnection):
         self._begin_wait(timeout_s)
         try:
             await self._io_connect()
-        except (exceptions.TimeoutError, TimeoutError):
+        except exceptions.TimeoutError, TimeoutError:
             count = address_count(self._node) if self._is_blocking else 1
             if ran_late(self._heard_s, count * timeout_s):
                 # This process was paused during the wait. Restart the timer, so that the delay does

@@ -4,8 +4,6 @@ Connections with the same configured nodes, login and TLS options share one thre
 Nothing here reads a clock, because the application's tests may have frozen it.
 """
 
-from __future__ import annotations
-
 import _thread
 import os
 import threading

@@ -1,7 +1,5 @@
 """The errors and the warning that ``kvstore.redis`` adds to those of redis-py."""
 
-from __future__ import annotations
-
 from redis import exceptions
 
 

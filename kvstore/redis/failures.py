@@ -1,7 +1,5 @@
 """Translates redis-py's exceptions into the failures of ``kvstore.failover``."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from redis import exceptions

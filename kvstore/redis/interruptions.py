@@ -6,8 +6,6 @@ and raises its own error instead. So every handler that continues after an error
 ``raise_interruption`` first.
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 from types import FrameType, TracebackType

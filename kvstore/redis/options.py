@@ -1,7 +1,5 @@
 """Parses the options of ``kvstore.redis``, and refuses those that would rule out failover."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import math
@@ -59,7 +57,7 @@ def _seconds(options: dict[str, Any], name: str, default_s: float) -> float:
     try:
         if 0 < float(value) < math.inf:
             return float(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         pass
     raise ValueError(f"{name} must be a positive number of seconds, not {value!r}")
 

@@ -11,8 +11,6 @@ raising, although the element may then be delivered twice. Raising could lose th
 workers exit on an error, and then nobody is left to put it back.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

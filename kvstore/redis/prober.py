@@ -1,7 +1,5 @@
 """``RedisPyProber``: the failure detector's I/O, for both blocking and asyncio clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any

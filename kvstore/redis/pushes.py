@@ -4,8 +4,6 @@ redis-py gives each push to the application's handler, and returns only the hand
 the failover must count every message and confirmation.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Turns what redis-py sends into the requests of a ``Session``."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any
 
@@ -44,7 +42,7 @@ def split_requests(packed: object) -> list[Request]:
         try:
             arguments, end = parse_request(data, start)
             requests.append((arguments[0].upper(), data[start:end]))
-        except (ValueError, IndexError):
+        except ValueError, IndexError:
             raise DataError("send whole requests in RESP, as pack_command returns them") from None
         start = end
     return requests

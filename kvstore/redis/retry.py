@@ -8,8 +8,6 @@ A subscriber's call is not retried either, because ``fail`` subscribes again, an
 would not learn that it has missed messages.
 """
 
-from __future__ import annotations
-
 import weakref
 from contextlib import suppress
 from copy import deepcopy

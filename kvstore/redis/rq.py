@@ -4,8 +4,6 @@ RQ starts each job's process with a plain ``redis.Redis``, made from the worker'
 arguments. That class refuses options such as ``nodes``, so they are passed in the environment.
 """
 
-from __future__ import annotations
-
 import copy
 import os
 from typing import Any, Final

@@ -5,8 +5,6 @@ connections with equal options and unchanged certificate files use one context. 
 still built by redis-py's code, because the supported options differ between redis-py's versions.
 """
 
-from __future__ import annotations
-
 import copy
 import os
 import socket

@@ -3,8 +3,6 @@
 Celery and Django take a list such as ``redis://a/0;redis://b/0``, which becomes ``redis://a,b/0``.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Parsing and formatting of host:port addresses."""
 
-from __future__ import annotations
-
 import re
 from ipaddress import IPv6Address
 from typing import Final, NamedTuple

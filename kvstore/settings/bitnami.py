@@ -14,8 +14,6 @@ Rule 3: a node never starts empty in one of the two directories while the other 
 images have too.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Mapping

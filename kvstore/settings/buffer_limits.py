@@ -4,8 +4,6 @@ Only the ``pubsub`` class has an effect. Normal clients and Redis replicas have 
 their limits are only stored, for applications that read them back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

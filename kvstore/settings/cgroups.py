@@ -1,7 +1,5 @@
 """The control groups of this process, through which containers and systemd limit it on Linux."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -39,5 +37,5 @@ def read_cgroup_number(path: Path) -> int | None:
     """The number in a cgroup file; None if the file says ``max`` or can't be read."""
     try:
         return int(path.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

@@ -9,8 +9,6 @@ To add a setting, add its field here, and check it against other settings in
 needs no flag.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from itertools import groupby

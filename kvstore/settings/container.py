@@ -9,8 +9,6 @@ says what to do. ``kvstore/settings/bitnami.py`` handles the variables that only
 Rule 2: a password is never copied into a command-line argument, a file or an error message.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

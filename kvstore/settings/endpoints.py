@@ -5,8 +5,6 @@ messages never repeat a text that may contain a password. ``packaging/client`` s
 ``address.py``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

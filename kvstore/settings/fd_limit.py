@@ -3,8 +3,6 @@
 Otherwise a crowd of clients could use up the file descriptors that the Raft log needs.
 """
 
-from __future__ import annotations
-
 import resource
 import sys
 from contextlib import suppress

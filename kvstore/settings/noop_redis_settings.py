@@ -5,8 +5,6 @@ describes what this store does. Most can be set and read back. Those where anoth
 promise a feature that this store lacks, such as ``cluster-enabled``, are read-only.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterable

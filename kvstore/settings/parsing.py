@@ -13,8 +13,6 @@ The server calls this once, on thread ``main``. ``kv_store_server.py`` then star
 ``Settings``.
 """
 
-from __future__ import annotations
-
 import argparse
 import difflib
 import os

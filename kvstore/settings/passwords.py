@@ -5,8 +5,6 @@ ISO 8601 time, so that the overlap of a rotation ends by itself. The expiry also
 line has the same password without one.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

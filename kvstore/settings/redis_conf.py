@@ -6,8 +6,6 @@ Rule 2: an error names the line, but never repeats it: it may hold a password.
 ``kvstore/settings/redis_directives.py`` says what the directives mean here.
 """
 
-from __future__ import annotations
-
 import glob
 import os
 import re

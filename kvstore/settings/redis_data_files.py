@@ -14,8 +14,6 @@ To change a node's ``dbfilename`` and keep its data, stop the node, delete that 
 node with the new name. If the data directory is in ``kv-stores``, rename the directory too.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

@@ -12,8 +12,6 @@ Rule 2: as in Redis, the last of repeated directives wins, except for those that
 Rule 3: no error shows a password.
 """
 
-from __future__ import annotations
-
 import difflib
 import os
 import re

@@ -1,7 +1,5 @@
 """Parsers for numbers, sizes and words as Redis spells them in a redis.conf and in CONFIG SET."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """``Setting``: the declaration of one setting. ``kvstore/settings/config.py`` declares them all."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields, replace
 from enum import Enum, auto

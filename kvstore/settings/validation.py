@@ -1,7 +1,5 @@
 """Validates the settings against each other, and checks the files that they name."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -3,8 +3,6 @@
 Every parser raises ValueError with a text that says what would be right.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

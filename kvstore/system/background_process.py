@@ -5,8 +5,6 @@ it frees would stay with the node's process. A child runs a module of this packa
 after its node does.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -9,8 +9,6 @@ closes. That works even after ``kill -9``, so a node that stops need not wait fo
 Rule 2: the program does not inherit the node's blocked signals, open files or terminal.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import shlex

@@ -3,8 +3,6 @@
 Used by the server and by the manager, on any thread.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import pwd

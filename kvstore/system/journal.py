@@ -4,8 +4,6 @@ The journal adds the time and the program's name itself. It takes a line's prior
 such as ``<4>``, and removes that prefix. Source: systemd.exec(5) and sd-daemon(3).
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

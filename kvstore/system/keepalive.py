@@ -19,8 +19,6 @@ node finds out only when its next packet is answered by a TCP reset. If that pac
 the node could not tell whether the client had read the job first.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 import struct

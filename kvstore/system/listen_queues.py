@@ -9,8 +9,6 @@ A short queue also delays innocent clients. So, as in CoDel, a brief overload is
 declared only when many new clients time out, and this is still happening a second later.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 from collections import deque

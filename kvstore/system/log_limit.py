@@ -5,8 +5,6 @@ which is one format string at one place in the code. So a format string must not
 that a client chose.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass

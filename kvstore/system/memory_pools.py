@@ -4,19 +4,17 @@ A *pool* is an amount of memory that several processes may draw on: that of the 
 of a cgroup. Its name is the same for all of them, also in different containers.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import socket
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvstore.settings import cgroups
 
-Pools: TypeAlias = Mapping[str, int]  # maps the name of each pool to its size in bytes
+type Pools = Mapping[str, int]  # maps the name of each pool to its size in bytes
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 

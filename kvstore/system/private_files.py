@@ -1,7 +1,5 @@
 """Keeps other users of the machine from reading our files, whatever the umask is."""
 
-from __future__ import annotations
-
 import os
 import stat
 from contextlib import suppress

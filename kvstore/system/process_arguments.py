@@ -8,8 +8,6 @@ Rule 2: ``sys.argv`` is a copy, and keeps the secrets.
 A program calls this first in its ``main``. Until then, the secrets are visible, as with Redis.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

@@ -1,7 +1,5 @@
 """Reports the state of a node or the proxy to systemd. Does nothing without NOTIFY_SOCKET."""
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

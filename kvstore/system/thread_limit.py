@@ -7,8 +7,6 @@ current count is read for each new connection.
 The threads that accept connections use this module, and so does the event loop when it accepts.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import resource

@@ -9,8 +9,6 @@
 pytest imports this package in every run, so it imports nothing until a name is used.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

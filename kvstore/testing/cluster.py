@@ -5,8 +5,6 @@ Rule 2: a fault is in effect when its method returns. A repair returns when the 
 Rule 3: every wait has a deadline, and its error shows the nodes' logs.
 """
 
-from __future__ import annotations
-
 import secrets
 import socket
 import sys
@@ -15,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 from urllib.parse import quote, urlencode
 
 from kvstore.client.login import Login
@@ -32,7 +30,6 @@ from raft.util.json_input import parse_json
 
 __all__ = ["Cluster", "ClusterError", "Node"]
 
-T = TypeVar("T")
 
 # Stay below 32,768, because Linux assigns the higher ports to outgoing connections.
 PORTS: Final = range(10_000, 32_768)
@@ -335,7 +332,7 @@ class Cluster:
     def _is_up(self, node: Node) -> bool:
         return node.pid is not None and node not in self._frozen | self._isolated
 
-    def _await(self, condition: Callable[[], T | None], what: str) -> T:
+    def _await[T](self, condition: Callable[[], T | None], what: str) -> T:
         until_s = time.monotonic() + WAIT_S
         while not (result := condition()):
             exited = self._call("exit_statuses")

@@ -4,8 +4,6 @@ pytest loads this module in every run. So it has no hooks, options or autouse fi
 ``Cluster`` only when a test needs one. With pytest-xdist each worker has its own nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import pytest

@@ -9,8 +9,6 @@ handshake. So this launcher patches ``socket.connect`` to send the node's name f
 itself stays unchanged.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import socket

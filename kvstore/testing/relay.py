@@ -6,8 +6,6 @@ Rule 2: a relay listens only while its node runs, so connections to a dead node 
 The supervisor's main thread calls ``Relays``. Each connection has a thread for each direction.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterable

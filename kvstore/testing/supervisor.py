@@ -10,8 +10,6 @@ The test process uses ``SupervisorProcess``. It sends each call of a ``Superviso
 of JSON, ``[number, method, argument...]``, and reads ``[number, result]``.
 """
 
-from __future__ import annotations
-
 import fcntl
 import io
 import json

@@ -9,8 +9,6 @@ builds one. If the cluster is not known, the command has a placeholder, and neve
 default cluster. ``tests/kvstore/cli/test_hints.py`` finds commands that are built in another way.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -1,7 +1,5 @@
 """The manager's progress callbacks, errors and message helpers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 # Takes one line of text, as ``print`` does.

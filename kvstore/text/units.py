@@ -1,7 +1,5 @@
 """Formats durations and sizes for people. ``kvstore/node/http/page/common.js`` uses the same formats."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -6,8 +6,6 @@ thread ``raft-applier`` takes over at a large or slow entry, or at one that must
 That thread then applies all further entries until it has caught up with the commit index.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Iterator, Sequence

@@ -8,8 +8,6 @@ start is applied. The node has caught up when a round is short, or when rounds s
 No I/O. The driver calls it under its lock.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

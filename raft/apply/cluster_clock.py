@@ -18,8 +18,6 @@ wrong clock changes nothing.
 The safety of the log does not depend on any of this. The node's lock guards this module's state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from statistics import median_high, median_low
 from typing import Final, NamedTuple

@@ -18,8 +18,6 @@ A file of protocol 1 has no second section. A state keeps that format until the 
 protocol. The file is replaced atomically, so a crash leaves the old one or the new one.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import struct

@@ -4,8 +4,6 @@ The file lies in the data directory, and holds the reason, for the operator. The
 that it exists, so the halt is recorded even if a full disk leaves the file empty.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from pathlib import Path

@@ -15,8 +15,6 @@ The replies also tell the leader which nodes keep up with applying, and so can t
 No I/O, no clock. ``raft/driver/cron.py`` starts each check, and the caller holds the node's lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from raft.core.membership import MemberId, Membership

@@ -32,8 +32,6 @@ the witness has already dropped entries that B needs. B can't catch up, so nothi
 is back.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,19 +1,15 @@
 """Breaks the latency of a write down into queueing, disk, replication and apply."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from raft.util.clock import Clock
 
 TRACED_EVENTS_MAX: Final = 1024  # how many log writes, and how many commits, are remembered
-
-_Event = TypeVar("_Event", tuple[int, float, float], tuple[int, float])
 
 
 class WritePhases(NamedTuple):
@@ -84,7 +80,9 @@ class LatencyTrace:
         return WritePhases(*(round(b - a, 6) for a, b in pairwise(times)))
 
 
-def _event_for(index: int, events: Sequence[_Event]) -> _Event | None:
+def _event_for[EventT: (tuple[int, float, float], tuple[int, float])](
+    index: int, events: Sequence[EventT]
+) -> EventT | None:
     """Return the first of ``events`` whose last index is ``index`` or higher, or None.
 
     Another thread may append to ``events`` during the call.

@@ -29,8 +29,6 @@ that halts at an unknown command leaves them intact for the next version.
 No I/O. ``raft/requests/chunked_writes.py`` proposes these entries.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

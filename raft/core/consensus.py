@@ -29,8 +29,6 @@ Rule 3: an assertion that fails means a bug of ours or a broken disk. The node m
 Read on in ``raft/driver/driver.py``, which does what the core decides.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Container, Iterable, Mapping, Sequence
 

@@ -18,8 +18,6 @@ busy peer is given more time.
 No I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final
 

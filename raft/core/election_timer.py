@@ -19,8 +19,6 @@ refuses a candidate for an outdated log may take its own turn sooner.
 Time is a count of ticks, and the random generator is passed in. Only the core uses this module.
 """
 
-from __future__ import annotations
-
 import random
 
 from raft.core.ready import RaftConfig

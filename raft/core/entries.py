@@ -4,8 +4,6 @@ Indexes count from 1. Index 0 with term 0 is the position before the first entry
 same encoding on disk and on the wire.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from enum import IntEnum

@@ -4,8 +4,6 @@ Rule: every RaftError but ``OutcomeUnknownError`` is definite: nothing was propo
 call can be made again, here or on another node.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

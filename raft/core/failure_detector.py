@@ -19,8 +19,6 @@ it does not lengthen the next wait.
 No I/O. ``raft/core/transfer_policy.py`` decides what a leader does about the findings.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping

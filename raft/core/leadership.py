@@ -29,8 +29,6 @@ because there may be thousands of such rounds a second.
 Only the core and its driver use this module. No I/O.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

@@ -14,8 +14,6 @@ for further snapshots counts towards the limit.
 The leader asks ``next_learner_change`` at every tick at which the membership may change. No I/O.
 """
 
-from __future__ import annotations
-
 from raft.core.leadership import Leadership, Progress
 from raft.core.membership import Member, Membership
 

@@ -5,8 +5,6 @@ one append. Within a section, most limits are computed from a base value. A limi
 module needs is defined in that module.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 # ---- One step of the event loop, during which it serves nobody else ------------------------------

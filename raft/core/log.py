@@ -17,8 +17,6 @@ before the first entry is called the *base*; its term stays known (paper section
 No I/O. On disk the same log is ``raft/storage/wal.py``.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 

@@ -5,8 +5,6 @@ that has lost its disk has forgotten how it voted. Under its old id it could vot
 term, and elect a second leader; so it comes back as a new member.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Iterable, Mapping

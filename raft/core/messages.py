@@ -11,8 +11,6 @@ frame of an unknown type closes its connection. Give it a ``FrameType`` and a bo
 ``raft/core/consensus.py`` if it is part of Raft. Then add it to the tests of frames.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final, NamedTuple
 

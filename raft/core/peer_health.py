@@ -14,8 +14,6 @@ counts as a failure. The statistics treat them differently:
   stalls but not its hangs.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import Final

@@ -1,7 +1,5 @@
 """The core's settings, and what it hands to its driver."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple

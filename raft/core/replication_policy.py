@@ -25,8 +25,6 @@ No I/O and no clock. These times are shorter than a tick, so the caller passes t
 ``raft/driver/replicator.py`` carries the decisions out.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Final, Protocol

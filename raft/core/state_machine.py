@@ -9,8 +9,6 @@ Rule 2: ``apply``, ``begin_save`` and ``SnapshotWriter.install`` are never calle
 All else may be called on any thread at any time, so the machine needs a lock of its own.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol

@@ -17,8 +17,6 @@ without a priority is compared with nobody.
 No I/O.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple

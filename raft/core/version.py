@@ -17,8 +17,6 @@ entry before the log records the protocol that added it (``StateMachine.protocol
 Rule: a release that adds a frame or a kind of entry needs a new row. No row is ever changed.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 VERSION: Final = "0.15.0"

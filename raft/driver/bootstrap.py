@@ -4,8 +4,6 @@ These functions run on the thread that starts the node, before anything else use
 directory.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Sequence

@@ -12,8 +12,6 @@ All nodes compare their states (``raft/apply/hash_check.py``). At each heartbeat
 the state hash at one index. A node whose state differs from the majority's stops serving.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence

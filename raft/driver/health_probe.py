@@ -4,8 +4,6 @@
 ``raft-timer``, with the node's lock held.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

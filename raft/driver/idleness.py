@@ -5,8 +5,6 @@ paused work if there is any. So the thread that handles a request only has to se
 that has any problem is never idle.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

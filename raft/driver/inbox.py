@@ -6,8 +6,6 @@ go to the core. The rest go to other components: snapshot chunks, followers' pro
 clock reports and state hashes.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -11,8 +11,6 @@
 node's lock held.
 """
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 

@@ -4,8 +4,6 @@ An *app message* is a best-effort message from the application on one node to th
 another. None of this is part of Raft. Any thread may call this module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from raft.core.membership import Member, MemberId

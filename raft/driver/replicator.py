@@ -5,8 +5,6 @@ from memory. Older ones are read from disk by the thread ``snapshot-transfer``, 
 loop must not block on a disk. A follower that needs compacted entries gets a snapshot instead.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager

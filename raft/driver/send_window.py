@@ -13,8 +13,6 @@ window would take longer to grow.
 This class has no clock and no lock. ``raft/driver/snapshots.py`` passes the time, and holds its lock.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import Final, NamedTuple

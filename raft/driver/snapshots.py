@@ -20,8 +20,6 @@ The driver (``raft/driver/driver.py``) calls this module, and is called back thr
 ``SnapshotHost``.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import secrets

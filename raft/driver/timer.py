@@ -7,8 +7,6 @@ Rule: this thread never waits for a disk, a peer or the event loop. So if the ev
 and no replies are read, this thread still makes a leader step down.
 """
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 from operator import attrgetter

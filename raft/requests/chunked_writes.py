@@ -17,8 +17,6 @@ leader also discards the chunks of any write that has stalled.
 Guarded by the node's lock. Used by ``raft/requests/tracker.py``.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence

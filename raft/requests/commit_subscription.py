@@ -15,8 +15,6 @@ Rule 3: nothing here matters for safety.
 No I/O: ``raft/requests/tracker.py`` sends the messages.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raft.core.consensus import RaftCore

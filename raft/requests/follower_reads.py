@@ -25,8 +25,6 @@ is none yet, the reader retries with ``needs_timestamp``, which makes the leader
 No I/O: ``raft/requests/tracker.py`` sends the requests.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raft.core.consensus import RaftCore

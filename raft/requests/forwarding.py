@@ -21,8 +21,6 @@ Rule 3: after rejecting a batch the leader accepts no later one, so a caller's w
 No I/O: ``raft/requests/tracker.py`` sends what these classes return.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from enum import Enum, auto

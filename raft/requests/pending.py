@@ -4,8 +4,6 @@ Each completes exactly once: with its results, or with an error that says whethe
 executed. See ``raft/requests/pending_writes.py`` and ``raft/requests/read_index.py``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from queue import SimpleQueue
 from typing import Any

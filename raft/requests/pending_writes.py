@@ -21,8 +21,6 @@ have given up. It is returned to the caller for a retry (``fail_held_writes_for_
 Guarded by the node's lock. ``raft/requests/forwarding.py`` does the forwarding.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from itertools import chain

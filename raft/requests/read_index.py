@@ -20,8 +20,6 @@ that it waits for.
 No I/O. The lease gets its clock as a parameter.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -11,8 +11,6 @@ to the next leader if it was definitely not executed. Other requests fail.
 Call it with the node's lock held.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import sys
@@ -346,7 +344,7 @@ class RequestTracker:
         ):
             try:
                 self._propose(pending)
-            except (BusyError, NoLeaderError):
+            except BusyError, NoLeaderError:
                 if not pending.forward_to_leader:
                     raise
             else:

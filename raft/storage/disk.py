@@ -5,8 +5,6 @@ or safer, this module does without the call, and logs that. A full disk is disti
 failing disk, because an operator can fix it while the node waits.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import logging

@@ -4,8 +4,6 @@
 thread, and the comment above each group says whether the node's lock is held.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from typing import Final

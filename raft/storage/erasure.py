@@ -16,8 +16,6 @@ postpones nothing. If the file is missing or torn, the node assumes a deletion.
 ``raft/driver/snapshots.py`` carries the steps out, one thread at a time.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import struct
@@ -120,6 +118,6 @@ def _read(path: Path) -> _Record | None:
     try:
         data = path.read_bytes()
         record = _Record(*_FIELDS.unpack_from(data))
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return None
     return record if record.encode() == data else None

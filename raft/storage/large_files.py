@@ -8,8 +8,6 @@ can check the latter, and only Linux can write dirty pages back without a sync. 
 this module makes the ordinary calls.
 """
 
-from __future__ import annotations
-
 import fcntl
 import io
 import os

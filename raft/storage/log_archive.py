@@ -13,8 +13,6 @@ with the same index, the one with the higher term is used (paper 5.4.3). So the 
 is read first. Where that log has a gap, committed entries from the other members' logs fill it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from bisect import bisect_right

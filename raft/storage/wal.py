@@ -31,8 +31,6 @@ read. Read on in ``raft/storage/wal_recovery.py`` (opening the log) and
 ``raft/storage/wal_format.py`` (the bytes).
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import logging

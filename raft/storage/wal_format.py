@@ -19,8 +19,6 @@ if the last record is all zeros, or has a whole sector of zeros. Otherwise it co
 Nothing here changes a file. The files are listed at the top of ``raft/storage/wal.py``.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -7,8 +7,6 @@ their file, so the index tells which entries of each record are still valid.
 No I/O. The thread that writes to the log changes the index; any thread may query it.
 """
 
-from __future__ import annotations
-
 import threading
 from array import array
 from bisect import bisect_left, bisect_right

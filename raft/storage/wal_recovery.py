@@ -9,8 +9,6 @@ again, and every segment is synced, before anything relies on them.
 The files and their format: ``raft/storage/wal.py`` and ``raft/storage/wal_format.py``.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from pathlib import Path

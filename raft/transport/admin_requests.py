@@ -5,8 +5,6 @@ which node listens. A request is served only if the caller has authenticated wit
 (``raft/transport/peer_auth.py``).
 """
 
-from __future__ import annotations
-
 import socket
 from contextlib import closing
 from typing import Final

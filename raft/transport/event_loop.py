@@ -17,8 +17,6 @@ loop marks such sections (``enter_blocking``). If one of them takes too long,
 the loop for SLOW_STEP_S is logged (``end_step``).
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

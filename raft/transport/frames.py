@@ -17,8 +17,6 @@ arbitrary code.
 No I/O. The connections are in ``raft/transport/links.py`` and ``raft/transport/listener.py``.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -5,8 +5,6 @@ replies with its own Hello, or with the reason why it rejects the caller (``Refu
 ``raft/transport/frames.py`` encodes both.
 """
 
-from __future__ import annotations
-
 import socket
 from typing import Final
 

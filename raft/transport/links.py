@@ -18,8 +18,6 @@ waking the link's thread would cost more.
 A link calls its callbacks on its own thread.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import re

@@ -9,8 +9,6 @@ Threads: ``accept-peers``; ``peer-handshake`` for each connection, during its ha
 is a PeerLink (``raft/transport/links.py``).
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import socket
@@ -215,7 +213,7 @@ class PeerListener:
     def _accept(self) -> None:
         try:
             sock, (host, *_) = self._listening.accept()
-        except (ConnectionAbortedError, TimeoutError):
+        except ConnectionAbortedError, TimeoutError:
             return  # the caller has already hung up, or no caller came in time
         except OSError as error:  # no file descriptors left, most likely
             self._pause_accepting(error)

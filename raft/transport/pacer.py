@@ -8,8 +8,6 @@ Rule 1: a call runs at once while there are tokens. Otherwise it runs on the loo
 Rule 2: no call is dropped. ``close`` runs the queued ones.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

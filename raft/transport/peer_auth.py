@@ -16,8 +16,6 @@ Unauthenticated peers are accepted while ``is_required`` is false.
 Each Hello also names its sender's version. Both sides refuse a peer that is too old.
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
 import socket

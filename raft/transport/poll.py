@@ -4,8 +4,6 @@
 clients, because each call passes all sockets to the kernel again.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket

@@ -4,8 +4,6 @@ Peer connections use these, and so can an application that serves clients. No th
 module.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math
@@ -46,7 +44,7 @@ def tcp_state(sock: socket.socket) -> int | None:
     """Return the kernel's number for the TCP state, such as ESTABLISHED; None if unknown."""
     try:
         return sock.getsockopt(socket.IPPROTO_TCP, TCP_INFO, 1)[0]
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return None
 
 
@@ -251,7 +249,7 @@ def is_closed_by_peer(sock: socket.socket) -> bool:
         if (state := tcp_state(sock)) is not None:
             return state != ESTABLISHED
         return has_hung_up(sock) if IS_LINUX else is_at_eof(sock)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return True
 
 

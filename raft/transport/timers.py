@@ -4,8 +4,6 @@ Each component keeps one timer for its earliest deadline, and moves it as needed
 timers, and a dict serves better than a heap, in which each move would leave a stale entry.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable

@@ -13,8 +13,6 @@ undone. Suppose ``send`` has encrypted 100 bytes, and the socket takes only part
 returns 99. The caller then sends the 100th byte again; ``send`` ignores that byte and flushes.
 """
 
-from __future__ import annotations
-
 import errno
 import re
 import socket
@@ -186,7 +184,7 @@ class TlsSocket(socket.socket):
                 parts.append(data)
         except ssl.SSLWantReadError:
             return b"".join(parts) if parts else None
-        except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
+        except ssl.SSLEOFError, ssl.SSLZeroReturnError:
             pass
         return b"".join(parts)
 
@@ -204,7 +202,7 @@ class TlsSocket(socket.socket):
                 return self._engine.read(bytes_max)
             except ssl.SSLWantReadError:
                 return None
-            except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
+            except ssl.SSLEOFError, ssl.SSLZeroReturnError:
                 return b""
 
     # ---- Sending ----

@@ -10,8 +10,6 @@ thread, do not use this clock. They use a ``RealDeadline``, so they end even if 
 still.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Reports fatal errors of threads that the node can't run without."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ContextDecorator
 

@@ -1,7 +1,5 @@
 """A latency histogram with power-of-two buckets."""
 
-from __future__ import annotations
-
 
 class LatencyHistogram:
     """Counts durations. A lost count now and then does no harm, so there is no lock."""

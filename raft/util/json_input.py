@@ -7,8 +7,6 @@ plain ``json.loads`` only for data that this program has written itself.
 No I/O.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from array import array

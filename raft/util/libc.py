@@ -5,8 +5,6 @@ it again behind all other threads. For a call that can't block, that costs far m
 itself. So the non-blocking functions here call the C library directly, and keep the GIL.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os
@@ -98,7 +96,7 @@ def file_system_type(path: str) -> int:
     try:
         if ctypes.CDLL(None).statfs(os.fsencode(path), status) < 0:
             return 0
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return 0
     # The field may have 8 bytes, but every file system type fits into the first 4.
     return int.from_bytes(status.raw[:4], sys.byteorder)
@@ -133,7 +131,7 @@ def write_back(fd: int, step_bytes: int) -> None:
     """
     try:
         call = ctypes.CDLL(None, use_errno=True).sync_file_range
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return
     call.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
     for offset in range(0, os.fstat(fd).st_size, step_bytes):
@@ -164,7 +162,7 @@ def load_durable_pwrite() -> Callable[[int, bytes, int], int] | None:
         # glibc's pwritev64v2 takes a 64-bit offset on any processor. musl lacks that name, but its
         # pwritev2 always takes a 64-bit offset.
         call = getattr(library, "pwritev64v2", None) or library.pwritev2
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return None
     call.argtypes = (
         ctypes.c_int,
@@ -193,7 +191,7 @@ def _load(name: str) -> Callable[..., int] | None:
     """
     try:
         call = getattr(ctypes.PyDLL(None, use_errno=True), name)
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return None  # callers fall back on Python's own, slower calls
     call.restype = ctypes.c_ssize_t
     return cast(Callable[..., int], call)

@@ -3,8 +3,6 @@
 Such a file is UTF-8. It may have a byte order mark, and its lines may end with LF, CRLF or CR.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from io import BytesIO, TextIOWrapper
 from pathlib import Path

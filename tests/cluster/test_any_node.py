@@ -1,7 +1,5 @@
 """RESP clients at any node: they need not know the primary."""
 
-from __future__ import annotations
-
 import itertools
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """Queries that ask all nodes, such as PUBSUB NUMSUB, when one node hangs."""
 
-from __future__ import annotations
-
 import time
 from contextlib import ExitStack
 from functools import partial

@@ -1,7 +1,5 @@
 """Key expiry when the nodes' wall clocks are wrong or jump."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """A node that has silently lost contact with the cluster tells its waiting clients in time."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Real nodes that join or bootstrap a cluster: one by one, all at once, or at wrong addresses."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import socketserver

@@ -1,7 +1,5 @@
 """Replicating large values over slow links does not stall other clients. The nodes are real."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """With lease reads, a new primary serves no client until the old primary's lease has expired."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

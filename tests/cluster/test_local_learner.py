@@ -1,7 +1,5 @@
 """Applications with a node on their own machine do not notice the failure of another machine."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 

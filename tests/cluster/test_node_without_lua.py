@@ -1,7 +1,5 @@
 """A node without Lua is reported in the status, and hands over when it gets a script."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

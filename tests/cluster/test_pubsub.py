@@ -1,7 +1,5 @@
 """Pub/Sub on real nodes: subscribers at any node receive what the primary publishes."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from itertools import islice
 

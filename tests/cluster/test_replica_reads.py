@@ -1,7 +1,5 @@
 """Reads at a secondary on READONLY connections: linearizable by default, or stale if configured."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.errors import NoPrimaryError, NotPrimaryError

@@ -1,7 +1,5 @@
 """Pipelined scripts and transactions across a change of primary: each write runs once, in order."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from itertools import count
@@ -55,7 +53,7 @@ class Pusher:
                     while not self._is_ending.is_set():
                         self._push(client, client.replies())
                         self.rounds += 1
-            except (OSError, StopIteration):  # the node has closed the connection
+            except OSError, StopIteration:  # the node has closed the connection
                 self._is_ending.wait(0.05)
 
     def _push(self, client: RespConnection, replies: Iterator[Reply]) -> None:

@@ -1,7 +1,5 @@
 """Clusters with passwords, TLS and secrets, on real nodes: who gets in, and who does not."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 from contextlib import closing, suppress

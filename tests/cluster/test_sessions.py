@@ -3,8 +3,6 @@
 ``tests/kvstore/store/state/test_sessions.py`` tests them in the state machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Snapshots and log compaction, on real processes with small logs."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from functools import partial

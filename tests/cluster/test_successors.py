@@ -1,7 +1,5 @@
 """A primary transfers leadership only to a node that responds, and the nodes log their roles."""
 
-from __future__ import annotations
-
 import threading
 import time
 

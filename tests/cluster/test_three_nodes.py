@@ -1,7 +1,5 @@
 """What the clients of a three-node cluster see of redirects, elections and expiry."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 import time

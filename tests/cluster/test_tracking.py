@@ -1,7 +1,5 @@
 """Client-side caching: no client keeps a stale value, at any node, through a failover."""
 
-from __future__ import annotations
-
 import select
 from collections import deque
 from collections.abc import Callable, Sequence

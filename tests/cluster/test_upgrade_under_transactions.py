@@ -1,7 +1,5 @@
 """Optimistic transactions lose no update while a cluster of the last release is upgraded."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor

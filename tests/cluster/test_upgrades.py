@@ -1,7 +1,5 @@
 """Upgrades and downgrades: one node after the other, or all at once from an old level."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """Two data nodes and a witness, as clients and operators see them. node3 is the witness."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import urllib.error

@@ -1,7 +1,5 @@
 """A simulated cluster of two data nodes and a witness survives the loss of any one node."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from collections.abc import Iterator

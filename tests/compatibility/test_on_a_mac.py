@@ -1,7 +1,5 @@
 """The store runs on macOS, as far as Linux can imitate it: see ``tests/support/mac/sitecustomize.py``."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator
@@ -61,14 +59,12 @@ def test_failover_demo_passes_on_simulated_macos() -> None:
 @pytest.mark.proof
 @pytest.mark.parametrize("part", range(PARTS))
 def test_fast_tests_pass_on_simulated_macos(part: int) -> None:
-    """KV_TEST_PYTHON selects the interpreter. ``.ci/run exhaustive`` sets it to the newest one."""
-    python = os.environ.get("KV_TEST_PYTHON", sys.executable)
     folders = [ROOT / "tests" / package for package in PACKAGES]
     # The subfolders of tests/cluster need Linux features, such as /proc, to inject faults.
     linux_only = [path for path in (ROOT / "tests/cluster").iterdir() if path.is_dir()]
     modules = sorted(path for folder in folders for path in folder.rglob("test_*.py"))
     # Use one process: other tests run in parallel, and each worker would collect all tests again.
-    tests = [python, "-m", "pytest", "-n", "0", "-m", FAST, *folders]
+    tests = [sys.executable, "-m", "pytest", "-n", "0", "-m", FAST, *folders]
     # Select modules with --ignore, since naming one would override the ignores in conftest.py.
     tests += (f"--ignore={path}" for path in linux_only)
     tests += (f"--ignore={path}" for number, path in enumerate(modules) if number % PARTS != part)

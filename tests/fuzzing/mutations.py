@@ -4,8 +4,6 @@ All randomness comes from the given ``random.Random``, so that an input can be r
 Inputs stay short, so that thousands can be tried in a second.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from typing import Final

@@ -10,8 +10,6 @@ Fuzzing is coverage-guided: an input that reaches a new line of the product is k
 later inputs are mutations of kept ones. Targets that start a node in another process are unguided.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

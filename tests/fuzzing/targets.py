@@ -22,8 +22,6 @@
 | http-port | HTTP requests to a live node | like client-port, and log no unexpected error |
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random
@@ -816,7 +814,7 @@ class SessionRows(Target):
         row_id, sessions, again = FLOOR_ROW + data[0], ClientSessions(), ClientSessions()
         try:
             sessions.load([(row_id, data[1:])])
-        except (ValueError, struct.error):
+        except ValueError, struct.error:
             return
         again.load(filter(None, [sessions.row(row_id)]))
         assert again.row(row_id) == sessions.row(row_id)

@@ -3,8 +3,6 @@
 ``make fuzz`` runs for longer.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Fixtures for tests of the store: an in-process server, three real nodes, or three fake ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

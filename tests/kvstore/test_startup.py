@@ -1,7 +1,5 @@
 """A program that can't run in this Python environment says why in one sentence."""
 
-from __future__ import annotations
-
 import ast
 import os
 import subprocess
@@ -58,7 +56,7 @@ def test_programs_report_a_too_old_python_in_one_line(script: str) -> None:
     done = run("-c", OLD_PYTHON, script)
 
     assert done.returncode == 1
-    assert done.stderr.startswith(f"{script}: Python 3.11 or newer is needed, and ")
+    assert done.stderr.startswith(f"{script}: Python 3.15 or newer is needed, and ")
     assert done.stderr.count("\n") == 1
 
 

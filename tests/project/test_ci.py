@@ -3,8 +3,6 @@
 The script and the Makefile are the real ones. Python is a stand-in that installs and tests nothing.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess
@@ -24,7 +22,7 @@ from tests.support.sampling import SEED_FILE, SEED_VARIABLE, run_seed
 # A stand-in for Python that fails if its arguments match $FAILING.
 PYTHON: Final = """#!/bin/bash
 case "$*" in
-    -c*) echo 99; exit ;;
+    -c*) exit ;;
     "-m venv"*) mkdir -p "${@: -1}/bin"; for name in python python3 pip; do cp "$0" "${@: -1}/bin/$name"; done ;;
 esac
 echo "ran $*"

@@ -1,7 +1,5 @@
 """``packaging/client`` installs ``kvstore.redis`` and kv-proxy, and coexists with kv-store-server."""
 
-from __future__ import annotations
-
 import ast
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The manual pages and sections that messages and ``--help`` refer to exist."""
 
-from __future__ import annotations
-
 import ast
 import re
 from typing import Final

@@ -1,7 +1,5 @@
 """pip installs programs that work in any folder, and a server that needs no other package."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The Raft library's tests pass in a folder that holds only those tests and the library."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -5,8 +5,6 @@ command installs its requirements from the package index, as for any user. The R
 is left to ``.ci/run``, because here it would run this module again.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -1,7 +1,5 @@
 """``deploy/releases.sh`` and ``make tags`` find each release in a clone that has no tags."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

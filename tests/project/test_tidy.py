@@ -4,8 +4,6 @@ Nothing here runs the product: modules are read as syntax trees. The exceptions 
 beside it, each with its reason.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import sys

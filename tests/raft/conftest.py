@@ -3,8 +3,6 @@
 Their only third-party dependencies are pytest, pytest-timeout, hypothesis and trustme.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

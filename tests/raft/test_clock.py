@@ -1,7 +1,5 @@
 """A node's timers follow its injected clock, while waits for the operating system use real time."""
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import closing

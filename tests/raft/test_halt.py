@@ -3,8 +3,6 @@
 ``test_node.py`` covers the case in which a restart repairs the state.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The limit on the nesting of untrusted JSON."""
 
-from __future__ import annotations
-
 import json
 import random
 

@@ -1,7 +1,5 @@
 """Tests of whole nodes, with real threads, sockets and disks (see ``support/trio.py``)."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import socket

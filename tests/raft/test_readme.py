@@ -1,7 +1,5 @@
 """Runs the examples in the library's README, with nothing but a copy of ``raft/`` beside them."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests of ``raft.Replica``, the library's main API, with all nodes in one process."""
 
-from __future__ import annotations
-
 import builtins
 import errno
 import re

@@ -1,7 +1,5 @@
 """Tests of a node's status: the reason for an outage, and how many more failures are tolerated."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.core.consensus import RaftCore

@@ -1,7 +1,5 @@
 """Tests of ``raft.testing``, which gives the library's users clusters that need no ports."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

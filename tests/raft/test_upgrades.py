@@ -1,7 +1,5 @@
 """Tests rolling upgrades of programs that use ``raft.Replica``, and upgrades of all nodes at once."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

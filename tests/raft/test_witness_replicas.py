@@ -1,7 +1,5 @@
 """Tests of two replicas and a witness, through the library's public API."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

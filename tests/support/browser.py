@@ -3,8 +3,6 @@
 It speaks the Chrome DevTools Protocol: https://chromedevtools.github.io/devtools-protocol.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Background tasks for the tests of the Django task backend."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

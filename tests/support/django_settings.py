@@ -1,7 +1,5 @@
 """Django settings for the tests. KV_TEST_NODES holds the URLs of the store's nodes."""
 
-from __future__ import annotations
-
 import os
 
 SECRET_KEY = "for tests"

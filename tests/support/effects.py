@@ -1,7 +1,5 @@
 """Records the commands that a store would send to Redis replicas as it applies log entries."""
 
-from __future__ import annotations
-
 from kvstore.node.feeds.psync.command_rewrite import CommandRewriter
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply

@@ -1,7 +1,5 @@
 """Simulated nodes at their first start. Each runs the real ``Bootstrap``, one action at a time."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from functools import cache

@@ -1,7 +1,5 @@
 """Runs an installed kv-proxy, for the tests of both distributions."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from collections.abc import Mapping, Sequence

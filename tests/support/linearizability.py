@@ -15,8 +15,6 @@ fast for up to 8 clients and 200 operations a key, so use many keys. It gets sho
 known, because they tell the order of the writes.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Sequence

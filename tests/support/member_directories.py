@@ -3,8 +3,6 @@
 The log has three initial entries. After them, entry n is ``SET k n``, one second after the last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds the link targets of a Markdown page, as GitHub generates them."""
 
-from __future__ import annotations
-
 import re
 
 

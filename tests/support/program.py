@@ -1,7 +1,5 @@
 """Lists the project's source files, and copies them for tests that modify the code."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence

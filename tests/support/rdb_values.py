@@ -1,7 +1,5 @@
 """Sample values in each RDB encoding that some version of Redis has used."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -3,8 +3,6 @@
 Rule: the seed feeds random tests, and never decides which cases run.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Hashable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Runs many cases of a test matrix in one simulation, and reports each as a separate test."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable
 

@@ -6,8 +6,6 @@ It needs Python 3.12 or newer. A failed test lists its stalls. The seed fixes th
 but not the order in which threads draw them, so a failure may take several runs to repeat.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

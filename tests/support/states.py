@@ -1,7 +1,5 @@
 """Helpers that write to a store, extract its state, and save it to or load it from disk."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext

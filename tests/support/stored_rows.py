@@ -1,7 +1,5 @@
 """A store's rows on a simulated disk."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType

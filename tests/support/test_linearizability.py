@@ -1,7 +1,5 @@
 """The checkers accept correct histories, and reject wrong ones."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Sampling a test matrix keeps all its cases, and the subset for CI covers all values."""
 
-from __future__ import annotations
-
 from itertools import combinations, product
 
 import pytest

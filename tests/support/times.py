@@ -8,8 +8,6 @@ processes, the worker, and the test's name. A fixture is charged to the test tha
 tears it down. A node that outlives the process that started it is not counted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -3,8 +3,6 @@
 In a usage string, ``[...]`` is optional, and ``<...>`` requires one of its alternatives.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

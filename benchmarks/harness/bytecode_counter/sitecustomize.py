@@ -4,8 +4,6 @@ The count is a memory-mapped file in BYTECODE_COUNTS_DIRECTORY, which other proc
 time. The script worker may not open or write files, but it can keep a mapping.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import sys

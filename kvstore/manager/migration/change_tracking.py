@@ -4,8 +4,6 @@ Tracking names a key, but not its database. It reports a flush without names. It
 SWAPDB, XSETID and consumer groups, so these are noticed by the call counts of INFO commandstats.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from contextlib import ExitStack, closing

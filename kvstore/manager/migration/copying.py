@@ -1,19 +1,15 @@
 """What an import and a move have in common: both copy pages of keys until no change is left."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 from rich.markup import escape
 from rich.progress import Progress
 
 from kvstore.client.terminal_output import escaped_line, safe_console
-
-T = TypeVar("T")
 
 # The most bytes of values to read and write in one batch. A larger value gets a batch of its own.
 BATCH_BYTES_MAX: Final = 1 << 20
@@ -49,7 +45,7 @@ def batch_by_size(lengths: Iterable[tuple[bytes, int]]) -> Iterator[list[bytes]]
 
 
 @contextmanager
-def read_ahead(pages: Iterator[T]) -> Iterator[Iterator[T]]:
+def read_ahead[T](pages: Iterator[T]) -> Iterator[Iterator[T]]:
     """Give the pages, none of which is None. A thread reads the next while the caller has one."""
     with ThreadPoolExecutor(1, thread_name_prefix="import-reader") as reader:
 

@@ -7,8 +7,6 @@ Rule 2: only the user knows that the applications have stopped, so only the user
 It then still waits until Redis has had no write for QUIET_S.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -9,8 +9,6 @@ for nearly every key. That is why rows are first appended to the table ``recent`
 into ``key`` in large, sorted runs, or as soon as one of them is needed.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import sqlite3

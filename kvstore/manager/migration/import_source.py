@@ -7,8 +7,6 @@ Rule 2: a server that may not show all keys, such as a proxy or a replica, is ei
 causes a warning about what may be missing.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterator, Sequence
 from hashlib import blake2b

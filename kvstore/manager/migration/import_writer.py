@@ -10,8 +10,6 @@ versions of the keys that it has written lie between those of the two receipts. 
 was killed before it got the reply can tell later which keys are its own.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

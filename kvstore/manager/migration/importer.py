@@ -1,7 +1,5 @@
 """Compares keys in Redis with the import record, and copies those that differ."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set

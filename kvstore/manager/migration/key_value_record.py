@@ -1,7 +1,5 @@
 """``KeyCopy``: a key's value and expiry, as an import or a move copies and compares it."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterable

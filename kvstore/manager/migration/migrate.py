@@ -15,8 +15,6 @@ Rule 4: after the cutover, no failure or retry makes this tool copy keys to the 
 because applications are writing there by then.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Preflight checks of a migration: what blocks it, and what it changes for applications."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple, cast
 

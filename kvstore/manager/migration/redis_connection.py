@@ -1,7 +1,5 @@
 """A connection to a running Redis, with the queries that imports and migrations need."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

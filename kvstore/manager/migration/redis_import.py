@@ -11,8 +11,6 @@ Rule 2: a key that can't be imported is reported, and does not stop the import o
 Rule 3: an import may be interrupted at any time.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing

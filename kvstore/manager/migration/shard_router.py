@@ -4,8 +4,6 @@ If a shard fails over or a slot migrates, a request is sent again to the server 
 key. So every request must be idempotent.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The keys that an import has left out, with the reasons."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections import Counter

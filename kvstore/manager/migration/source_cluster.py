@@ -4,8 +4,6 @@ Keys are read with the HANDOVER commands. Ordinary reads fail once clients have 
 target, but a rollback still has to read the keys here.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import struct

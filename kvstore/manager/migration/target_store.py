@@ -3,8 +3,6 @@
 Every request must be idempotent: see ``kvstore/manager/migration/shard_router.py``.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Iterator, Mapping

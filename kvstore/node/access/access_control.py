@@ -19,8 +19,6 @@ queries, but no commands on data. Most applications are configured with a passwo
 only, not for Sentinel. ``--sentinel-auth yes`` forbids these queries too.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

@@ -9,8 +9,6 @@ Rule 3: an error never shows a word that may be a password, or a part of one.
 Used by ``--acl-file`` and by ``kv-cluster import``.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -16,8 +16,6 @@ Rule 4: a rule that denies a command of Redis also denies our own command for th
 This module does no I/O. ``kvstore/node/access/users.py`` handles the other kinds of ACL rules.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final

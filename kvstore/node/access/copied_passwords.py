@@ -12,8 +12,6 @@ This module does no I/O. ``kvstore/node/watchdog/password_checks.py`` removes th
 certainly copies, and reports the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

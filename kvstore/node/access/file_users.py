@@ -15,8 +15,6 @@ Rule 3: a user with neither a line nor a record is not managed by the file, and 
 This module does no I/O. ``kvstore/node/watchdog/user_files.py`` acts on the changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 from typing import Final, NamedTuple

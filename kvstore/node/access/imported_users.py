@@ -13,8 +13,6 @@ counts as that file too.
 This module does no I/O. ``ACL LOAD`` in ``kvstore/node/server_commands/acl_commands.py`` acts on it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

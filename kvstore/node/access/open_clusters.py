@@ -8,8 +8,6 @@ Rule 2: an explicit ``user default on nopass`` in an ACL file is respected.
 The server and ``kv-cluster`` both call these checks. Each raises ConfigError.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial

@@ -10,8 +10,6 @@ affected command.
 This module does no I/O. ``kvstore/node/access/command_rules.py`` has the current categories.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 

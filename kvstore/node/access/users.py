@@ -20,8 +20,6 @@ This module does no I/O. ``kvstore/node/access/command_rules.py`` has the rules 
 ``kvstore/node/server_commands/acl_commands.py`` implements the ACL command.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

@@ -11,8 +11,6 @@ goes only to the node's log.
 The thread ``backups`` calls this module. Each run has its own thread, ``backup-command``.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import threading

@@ -25,8 +25,6 @@ Only the thread ``backups`` uses this module, because the folder may be on anoth
 access to it may hang.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
@@ -92,7 +90,7 @@ class BackupFolder:
         # our members, because a member id never belongs to two clusters.
         try:
             membership = read_header(path).membership
-        except (OSError, StateDbError):
+        except OSError, StateDbError:
             # An unreadable backup probably belongs to another user, and must not be deleted.
             return False
         members = self._node.status().members

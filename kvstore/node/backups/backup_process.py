@@ -9,8 +9,6 @@ as it has made its own copy, so that saves need not wait for the hashing and ver
 The thread ``backups`` starts the child and waits for it. It kills the child if the node stops.
 """
 
-from __future__ import annotations
-
 import os
 import selectors
 import subprocess

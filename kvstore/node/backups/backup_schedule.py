@@ -15,8 +15,6 @@ backups are kept, and ``backup_command.py`` copies the newest one off the machin
 The work runs on the thread ``backups``.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """Which node makes the scheduled backups, which backups each node has, and what STATUS shows."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Final, NamedTuple

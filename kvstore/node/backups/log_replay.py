@@ -9,8 +9,6 @@ replayed into the backup.
 The cluster manager does the replay on its own machine, into a file. The nodes are not changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, nullcontext
 from functools import partial

@@ -13,8 +13,6 @@ Rule 2: if the disk is short of space, segments are deleted sooner
 segments would have expired anyway.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

@@ -9,8 +9,6 @@ the application's ordinary ones. It is found in three steps:
 3. Runs that begin together are joined, because a pattern may match several prefixes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -7,8 +7,6 @@ at a given time includes exactly the writes whose timestamps are not later than 
 The cluster manager runs this on its own machine. Nodes may keep running, and are not affected.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
@@ -373,7 +371,7 @@ def _saved_header(path: Path) -> StateHeader:
     """The header of a node's saved state; an empty one if it can't be read just now."""
     try:
         return read_header(path)
-    except (StateDbError, OSError):
+    except StateDbError, OSError:
         return StateHeader()
 
 
@@ -388,7 +386,7 @@ def _scheduled_backups(
             continue
         try:
             header = read_header(path)
-        except (StateDbError, OSError):
+        except StateDbError, OSError:
             continue  # the file belongs to another user, or was just deleted
         # The old format of the file name has no cluster id. For such a backup, identify the
         # cluster by the member ids in the header.
@@ -428,7 +426,7 @@ def find_manual_backups(directories: Sequence[Path]) -> ManualBackups:
         try:
             if (header := read_backup_header(path)) is not None:
                 headers[path] = header
-        except (StateDbError, OSError):
+        except StateDbError, OSError:
             damaged.append(path)
     return ManualBackups(headers, damaged)
 
@@ -443,7 +441,7 @@ def _is_committed_prefix(header: StateHeader, logs: Sequence[MemberLog]) -> bool
         return False
     try:
         return term_at(logs, header.applied_index) in (None, header.applied_term)
-    except (DataDirError, OSError):
+    except DataDirError, OSError:
         return False
 
 

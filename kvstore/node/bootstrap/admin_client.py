@@ -4,8 +4,6 @@ The other node is named by its client address. ``kvstore/node/bootstrap/joining.
 node has a cluster, and the watchdog uses it afterwards.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 import ssl

@@ -32,8 +32,6 @@ that it was creating together with other nodes. Beside any other cluster, it exi
 ``kvstore/node/bootstrap/joining.py`` carries out the actions. ADR 54 has the reasons.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@
 ``kvstore/node/bootstrap/bootstrap.py`` bases its decisions on them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, auto

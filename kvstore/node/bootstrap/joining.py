@@ -7,8 +7,6 @@ It runs on thread ``main``, for ``kv_store_server.py``. Meanwhile
 ``kvstore/node/bootstrap/unjoined_listener.py`` answers clients and other nodes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

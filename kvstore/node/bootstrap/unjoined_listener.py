@@ -7,8 +7,6 @@ nodes that are waiting to join.
 Thread ``main`` does the joining, while thread ``unjoined-listener`` serves the client port.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import selectors

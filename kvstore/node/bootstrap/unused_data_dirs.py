@@ -11,8 +11,6 @@ directory is the way to create a second cluster on purpose.
 Used by ``kvstore/node/bootstrap/joining.py`` on thread ``main``, and by the manager.
 """
 
-from __future__ import annotations
-
 import fcntl
 import shlex
 from collections.abc import Sequence

@@ -58,8 +58,6 @@ write somehow loses its tag inside the server, the connection is closed.
 continues a batch. This module runs on whichever thread is handling the connection's requests.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """``Client``: the per-connection state that commands see."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import weakref

@@ -1,7 +1,5 @@
 """``ClientSocket``: a client's address and connection status. Any thread may use it."""
 
-from __future__ import annotations
-
 import logging
 import socket
 from collections.abc import Callable
@@ -81,7 +79,7 @@ class ClientSocket:
         try:
             host, port = self.sock.getsockname()[:2]
             return str(Address(plain_host(host), port))
-        except (OSError, ValueError):  # disconnected, or not a network client
+        except OSError, ValueError:  # disconnected, or not a network client
             return ""
 
     @cached_property

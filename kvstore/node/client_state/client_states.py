@@ -7,8 +7,6 @@ To see which thread handles the client's requests, read
 ``kvstore/node/connections/connection_states.py``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import IntEnum, auto
 from typing import Final

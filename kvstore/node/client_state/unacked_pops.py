@@ -5,8 +5,6 @@ element with the command ONCE ACK. For an ordinary (*plain*) Redis client, the n
 arrival from TCP.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

@@ -4,8 +4,6 @@ The loop of ``socketserver`` wakes up regularly to check for ``shutdown``. This 
 is woken, so an idle node uses no processor time for it.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket

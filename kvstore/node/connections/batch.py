@@ -4,8 +4,6 @@
 the event loop (thread ``raft-loop``), so nothing here may block.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from bisect import bisect_right

@@ -22,8 +22,6 @@ at the next node.
 See docs/adr/0055. This runs on the thread ``main``.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterable

@@ -5,8 +5,6 @@ thread, because the event loop answers them (``kvstore/node/connections/reader.p
 how many threads are woken or stopped at a time.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

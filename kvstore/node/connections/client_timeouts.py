@@ -12,8 +12,6 @@ A check visits a client for one of two reasons:
 The thread ``server-cron`` runs a check each second.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Mapping
 

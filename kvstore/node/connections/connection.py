@@ -19,8 +19,6 @@ A connection ends in one of these ways. In the first three, received requests ar
 6. A reply can't be sent in full, which would corrupt all later ones.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import math
@@ -30,7 +28,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, Protocol, TypeVar, TypeVarTuple, cast
+from typing import Final, Protocol, cast
 
 from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
 from kvstore.node.client_state.client import Client
@@ -84,8 +82,6 @@ from raft.util.clock import RealDeadline
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 RECEIVE_BYTES: Final = STEP_BYTES_MAX
 # The read size while a request is incomplete. Larger pipelines cost less per command.
@@ -451,7 +447,7 @@ class ClientConnection:
             stall_s = math.inf if self.client.is_listening and not has_element else sock.stall_s
             self._await_client(output_buffer.send, replies, sock.receive_now, stall_s)
 
-    def _await_client(self, transfer: Callable[[*Ts], T], *args: *Ts) -> T:
+    def _await_client[*Ts, T](self, transfer: Callable[[*Ts], T], *args: *Ts) -> T:
         """Call a blocking socket function, and meanwhile mark us as waiting for the client."""
         self._awaits_client = True
         try:

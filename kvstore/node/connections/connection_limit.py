@@ -9,8 +9,6 @@ Some clients keep an extra connection, which never logs in, to check that the no
 connections are not evicted, as long as they take no more than PROBING_SHARE_MAX of the slots.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import socket

@@ -11,8 +11,6 @@ collide with a reply, because they are held back while a reply is due
 (``kvstore/node/feeds/tracking/tracker.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import IntEnum, auto
 from typing import Final

@@ -9,8 +9,6 @@ Tasks that use the disk are in ``kvstore/node/watchdog/watchdog.py``, and Raft's
 ``raft/driver/cron.py``. ``kvstore/node/service/cleanup_pace.py`` paces expiry and eviction.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final

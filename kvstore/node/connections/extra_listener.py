@@ -3,8 +3,6 @@
 Each has its own thread ``accept-extra``. Its clients count against the limit of the ``TCPServer``.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ block, they let the event loop do it (``kvstore/node/connections/loop_acceptor.p
 continues in ``kvstore/node/connections/connection.py``.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import socket

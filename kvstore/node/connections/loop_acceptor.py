@@ -15,8 +15,6 @@ The accepting thread takes over again for anything that may block: starting a th
 client, or waiting for file descriptors.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable

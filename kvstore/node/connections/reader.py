@@ -13,8 +13,6 @@ inputs go ahead of them.
 Everything here runs on the thread ``raft-loop``, and must not block.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -18,8 +18,6 @@ Rule 4: a reserved connection is promoted to a regular one as soon as a regular 
 ``kvstore/node/connections/listener.py`` hands out the slots. Commands run on the client's thread.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading

@@ -12,8 +12,6 @@ until the node starts on its handshake does not count.
 ``kvstore/node/connections/listener.py`` continues with each connection.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import socket

@@ -5,8 +5,6 @@ Rule: a socket file is removed only if nobody listens on it, or if this process 
 ``kvstore/node/connections/extra_listener.py`` accepts the clients.
 """
 
-from __future__ import annotations
-
 import fcntl
 import grp
 import os

@@ -5,8 +5,6 @@ As in Redis, failing to write the pid file is only a warning.
 Everything here runs on thread ``main``.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -3,8 +3,6 @@
 The node's umask protects new files. Existing ones may have been copied or unpacked with other modes.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tells ``--check-config`` whether a node's saved data fits into the default memory limit."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 
@@ -29,7 +27,7 @@ def explain_exceeded_default(settings: Settings, member_id: str) -> str:
         return ""
     try:
         header, file_bytes = read_header(path), path.stat().st_size
-    except (OSError, StateDbError):  # there is no saved state, or a save is just changing it
+    except OSError, StateDbError:  # there is no saved state, or a save is just changing it
         return ""
     # From this level on, the limit holds already, and the status reports a full memory.
     if header.cluster_level.level >= MEMBER_MEMORY_LEVEL or not header.keys:

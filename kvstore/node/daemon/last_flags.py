@@ -16,8 +16,6 @@ since. Unlike a modification time, the line survives copying the directory.
 The node writes the file on thread ``main``, and ``kvstore/manager/last_start.py`` interprets it.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shlex
@@ -58,7 +56,7 @@ def read_last_flags(directory: Path) -> list[str] | None:
     """Return the flags in this node directory's ``last-flags``, or None if it can't be read."""
     try:
         return shlex.split(os.fsdecode((directory / FILE_NAME).read_bytes()))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

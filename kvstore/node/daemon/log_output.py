@@ -4,8 +4,6 @@ A dedicated thread does all the writing, so slow output blocks no other thread. 
 ``logging.getLogger(__name__)``. Thread ``main`` configures logging once.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -6,8 +6,6 @@ reports. These lines use the manual's terms, for a person who watches the nodes'
 Runs on thread ``raft-loop``.
 """
 
-from __future__ import annotations
-
 import logging
 
 from kvstore.node.server_commands.admin_commands import NodeRole

@@ -13,8 +13,6 @@ work, such as ``--fsync no``, and about this process's user and resource limits.
 Runs on thread ``main``, for ``kv_store_server.py``.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

@@ -6,8 +6,6 @@ that word.
 Runs on thread ``server-cron``.
 """
 
-from __future__ import annotations
-
 from kvstore.health.node_checks import unready_reason
 from kvstore.node.server_commands.admin_commands import NodeRole
 from kvstore.node.service.health_report import HealthReport

@@ -20,8 +20,6 @@ executes (permissions and free memory may have changed), and at EXEC. The except
 ``recheck_permissions``, whose refusal is final and goes into ACL LOG.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import cache, partial, reduce
 from itertools import repeat

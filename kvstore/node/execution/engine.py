@@ -10,8 +10,6 @@ client's thread, which sleeps between the callbacks. See ``retrying_runner.py``,
 rules for retries.
 """
 
-from __future__ import annotations
-
 import operator
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence

@@ -7,8 +7,6 @@ runs. Any other command, such as PING, has a handler function in
 ``kvstore/node/server_commands/handler_table.py``.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

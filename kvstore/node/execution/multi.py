@@ -9,8 +9,6 @@ the transaction. The store may refuse without being sure. But by then this node 
 entries in between, so it knows, and tries again if no watched key has changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Final, Protocol

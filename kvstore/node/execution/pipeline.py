@@ -10,8 +10,6 @@ few milliseconds of processor time (``kvstore/node/overload/fair_queue.py``). A 
 split.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache

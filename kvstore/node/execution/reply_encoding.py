@@ -1,7 +1,5 @@
 """Encodes replies in each client's protocol: RESP or plain text."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Iterator
 from functools import partial

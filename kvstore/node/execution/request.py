@@ -4,8 +4,6 @@
 sends the replies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, compress, islice, repeat
 from typing import Final, Literal, Protocol

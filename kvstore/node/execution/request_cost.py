@@ -8,8 +8,6 @@ last reads, because one client's HGETALL may return three fields, and another's 
 The constants fit a slow core. Only their order of magnitude matters.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.node.client_state.client import Client

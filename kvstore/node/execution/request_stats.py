@@ -15,8 +15,6 @@ Rule 3: the event loop answers reads before it records them, so their clients do
 long it then takes.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect
 from collections import defaultdict

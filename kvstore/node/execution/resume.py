@@ -19,8 +19,6 @@ Rule 4: a read whose reply was too large to store is executed again if its keys 
 This runs on the client's thread. ``kvstore/node/client_state/batch_session.py`` has the wire protocol.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 

@@ -11,8 +11,6 @@ Rule 4: the store refuses a request if the ACL has changed, or CLIENT PAUSE has 
 request was authorized. The request is then authorized again and retried, a limited number of times.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -7,8 +7,6 @@ This is the counterpart of ``processCommand`` in Redis. It runs on the event loo
 The route only affects speed. Every route gives the same reply, which ``tests/cluster/request_paths`` checks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum, auto
 from typing import Any, Protocol

@@ -13,8 +13,6 @@ So the commands of a client that has already left are treated as follows:
 ``kvstore/system/listen_queues.py`` limits how many connections can pile up in the listen queue.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 from typing import Final

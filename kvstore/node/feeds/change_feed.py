@@ -14,8 +14,6 @@ The apply thread only records the changes, and checks whether any watcher may ma
 runs on the thread ``change-feed``, which starts with the first watcher.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

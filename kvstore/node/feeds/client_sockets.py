@@ -3,8 +3,6 @@
 ``raft/transport/sockets.py`` has the helpers that peers need too. No thread belongs to this module.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import math
@@ -71,7 +69,7 @@ def bytes_in_transit(sock: socket.socket, later_bytes: int) -> float:
     """
     try:
         return max(0, _unacked_bytes(sock) - _later_bytes_in_kernel(sock, later_bytes))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return math.inf
 
 
@@ -101,7 +99,7 @@ def has_certainly_arrived(sock: socket.socket, later_bytes: int) -> bool:
         return has_arrived(sock, later_bytes)
     try:
         return _unacked_bytes(sock) <= later_bytes + 1  # a FIN counts as a byte
-    except (OSError, ValueError):  # the socket is closed
+    except OSError, ValueError:  # the socket is closed
         return False
 
 

@@ -3,8 +3,6 @@
 PUBLISH on one node reaches the subscribers on all nodes.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Final

@@ -5,8 +5,6 @@ Rule: ``list_from`` returns all of a channel's messages from a log index on, or 
 No I/O and no lock. See docs/adr/0057.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable, Sequence
 from itertools import takewhile

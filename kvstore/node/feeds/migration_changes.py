@@ -5,8 +5,6 @@ node, so no change is lost if one node dies. A node stops tracking by itself onc
 asking.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from itertools import chain

@@ -7,8 +7,6 @@ its EXEC. Admin commands and rejected commands are not shown. A script's calls h
 of the client's address.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterable

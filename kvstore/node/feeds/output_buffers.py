@@ -12,8 +12,6 @@ Used by ``kvstore/node/connections/connection.py``. ``kvstore/node/connections/l
 global limit.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import math

@@ -12,8 +12,6 @@ only collects messages, and ``flush`` sends each subscriber all of its messages 
 ``subscribers.py`` decides when a subscription begins and ends.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -8,8 +8,6 @@ tuples, not as lists or class instances, which the garbage collector would trave
 No locks, clocks or sockets. ``kvstore/node/feeds/change_feed.py`` uses it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 

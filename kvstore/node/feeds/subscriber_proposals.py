@@ -11,8 +11,6 @@ Rule 3: a subscriber has at most one command in the queue, which bounds the queu
 On the primary, this module also drops the subscribers of processes that are gone. Any thread.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence

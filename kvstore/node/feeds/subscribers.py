@@ -20,8 +20,6 @@ One lock guards this class and ``PubSub``. The store lock must not be taken whil
 docs/adr/0057.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import secrets

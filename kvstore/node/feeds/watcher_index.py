@@ -6,15 +6,11 @@ match: a thousand watchers of other keys cost one dict lookup per distinct prefi
 No lock. ``kvstore/node/feeds/change_feed.py`` uses it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from kvstore.protocol.glob_patterns import Matcher
-
-W = TypeVar("W")
 
 _SPECIAL: Final = re.compile(rb"[*?\[\\]")
 # Patterns are indexed by their literal prefix, such as ``user:`` for ``user:*``. It is cut to this
@@ -28,7 +24,7 @@ def literal_prefix(pattern: bytes) -> bytes:
     return pattern[: min(special.start(), PREFIX_BYTES_MAX)] if special else pattern
 
 
-class WatchIndex(Generic[W]):
+class WatchIndex[W]:
     """The watchers of one database."""
 
     def __init__(self) -> None:
@@ -86,7 +82,7 @@ class WatchIndex(Generic[W]):
                     yield from watchers
 
 
-def _remove_from_pattern_group(
+def _remove_from_pattern_group[W](
     groups: dict[bytes, dict[W, None]], pattern: bytes, watcher: W
 ) -> None:
     del groups[pattern][watcher]

@@ -19,8 +19,6 @@ Rule 3: the requests of a connection share no state. Each logs in anew, and gets
 Each connection has its own thread. The routes are in ``kvstore/node/http/server.py``.
 """
 
-from __future__ import annotations
-
 import base64
 import logging
 import socket

@@ -1,7 +1,5 @@
 """``GET /changes``: a stream of key changes as server-sent events."""
 
-from __future__ import annotations
-
 from http import HTTPStatus
 from typing import Final
 from urllib.parse import parse_qs

@@ -22,8 +22,6 @@ Arguments can hold any bytes. In JSON, a byte that is not valid UTF-8 is written
 (PEP 383).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import nullcontext
 from http import HTTPStatus

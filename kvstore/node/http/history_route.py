@@ -1,7 +1,5 @@
 """``GET /history.json``: the whole cluster's throughput and latency in the last hour."""
 
-from __future__ import annotations
-
 import json
 from http import HTTPStatus
 

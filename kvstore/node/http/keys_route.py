@@ -12,8 +12,6 @@ Rule 3: these commands are left out of the statistics. Otherwise they would top 
 own lists of the busiest commands and clients.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from http import HTTPStatus

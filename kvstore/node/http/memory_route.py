@@ -10,8 +10,6 @@ If the client disconnects, the scan stops as soon as sending a line fails.
 ``kvstore/store/commands/memory_report.py`` builds the report.
 """
 
-from __future__ import annotations
-
 import json
 from http import HTTPStatus
 from urllib.parse import parse_qsl

@@ -8,8 +8,6 @@ To add a metric, give it a row in ``METRICS``, with a name that ends in its unit
 value from ``_counters`` or ``_gauges``. ``make tables`` puts it into docs/MONITORING.md.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import Counter

@@ -5,8 +5,6 @@ silently ignores all headers after a malformed one. A proxy and this node could 
 where the next request begins.
 """
 
-from __future__ import annotations
-
 import re
 from io import BufferedIOBase
 from typing import Final, NamedTuple

@@ -24,8 +24,6 @@ why a node is not ready, because the reason may name other nodes. All other path
 The server runs on the thread ``http``, plus one thread per connection.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """``GET /troubleshooting?section=A+slow+disk``: a section of the manual, for the status page."""
 
-from __future__ import annotations
-
 import re
 from http import HTTPStatus
 from pathlib import Path

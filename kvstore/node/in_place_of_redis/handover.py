@@ -12,8 +12,6 @@ Redis' files may belong to a Redis that is still running.
 ``rdb_saves.py`` calls this. The reasons are in docs/adr/0060.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import logging

@@ -9,8 +9,6 @@ elsewhere.
 during a save.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Finds a Redis' data files, by the directives of its configuration such as ``dir``."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -59,7 +57,7 @@ def find_files(files: RedisDataFiles) -> FoundFiles:
             for path in sorted(directory.iterdir())
             if f"{path.name}.".startswith(f"{files.appendfilename}.") and path != manifest
         ]
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         parts = []
     except OSError:
         parts = [directory] if os.path.isdir(directory) else []

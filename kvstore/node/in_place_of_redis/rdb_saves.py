@@ -14,8 +14,6 @@ Rule: what a save does with an existing ``dump.rdb`` depends on where that file 
 - Any other dump is kept under a new name.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

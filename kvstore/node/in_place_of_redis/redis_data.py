@@ -13,8 +13,6 @@ This runs on the thread ``main``. ``redis_replay.py`` reads the files. The reaso
 docs/adr/0060.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

@@ -10,8 +10,6 @@ that reason, and none is evicted.
 a new cluster.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable, Iterator

@@ -7,8 +7,6 @@ and its text tells the operator what to do. Nodes that share a directory each ha
 ``kvstore/node/in_place_of_redis/handover.py`` sets and removes the marks.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Final

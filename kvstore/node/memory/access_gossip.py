@@ -16,8 +16,6 @@ A message can be lost when a connection breaks. The node then resends everything
 KNOWN messages and a final SINCE. That also informs a node that has just started.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, islice

@@ -20,8 +20,6 @@ Each node decides this from its own state, like every check of whether to accept
 thread may call this module. See docs/adr/0051.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Sequence
 from typing import Final

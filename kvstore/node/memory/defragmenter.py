@@ -17,8 +17,6 @@ For arenas that still can't be freed, ``free_pools.py`` returns most of the memo
 A run uses the thread ``defragmenter``, or a client's thread for MEMORY PURGE.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

@@ -12,8 +12,6 @@ soon after it is written (``kvstore/store/data/engine/key_sampler.py``).
 This module does no I/O and reads no clock. The caller holds the store lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import repeat
 from operator import itemgetter

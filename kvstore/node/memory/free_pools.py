@@ -11,8 +11,6 @@ Rule: a pool's pages are discarded only if this module has allocated every block
 allocator or page size it finds no such pool, and does nothing.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import resource
@@ -159,7 +157,7 @@ def _has_calls() -> bool:
     try:
         _functions()
         _watch_for_new_arena()
-    except (AttributeError, OSError, ValueError):
+    except AttributeError, OSError, ValueError:
         return False
     return True
 

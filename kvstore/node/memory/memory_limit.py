@@ -11,8 +11,6 @@ which comes in two kinds:
 Evictions that are still under way are deducted from both (``kvstore/node/memory/pending_evictions.py``).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from itertools import chain, islice

@@ -8,8 +8,6 @@ Evictions stop counting when the log is applied up to their position, whether or
 deleted anything. So those that were refused or lost are simply made up for.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from contextlib import suppress
 

@@ -5,8 +5,6 @@ into. The heap then grows although the data does not. Trimming returns the free 
 to the OS.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 from collections.abc import Callable

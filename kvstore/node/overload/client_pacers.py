@@ -5,8 +5,6 @@ Each kind of work has its own. So a request does not wait behind thousands of di
 steady flow of requests does not delay the closing of connections.
 """
 
-from __future__ import annotations
-
 from raft.transport.event_loop import EventLoop
 from raft.transport.pacer import TOKENS_MAX, Pacer
 

@@ -26,8 +26,6 @@ Any thread may call the methods. The callback that starts a queued request runs 
 and must not block.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

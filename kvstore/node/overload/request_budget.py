@@ -22,8 +22,6 @@ data in memory. A connection reserves bytes in the third lane before it builds s
 Any thread may call the methods. Only ``reserve`` and ``build_reply`` block.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Hashable

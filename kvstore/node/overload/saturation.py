@@ -6,8 +6,6 @@ by their cost. No samples are taken while the node is not busy. This runs on the
 ``server-cron``.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple

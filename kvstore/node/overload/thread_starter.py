@@ -6,8 +6,6 @@ the event loop serves a new connection at once, and the connection's own thread 
 Most requests don't need that thread.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -8,8 +8,6 @@ without data, but must give the same replies. So the leader sends the routing to
 message outside the Raft log. Such a message can be lost, so the leader repeats it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ A peer is sent the fact when it changes, and again whenever that peer may have m
 the nodes of a stable cluster send nothing. Only the thread ``server-cron`` uses an announcer.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 

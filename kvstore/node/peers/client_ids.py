@@ -10,8 +10,6 @@ at a random value. If two such nodes have a million clients each, the chance tha
 is about one in a billion. Normal ids are larger than all fallback ids, so the two kinds don't collide.
 """
 
-from __future__ import annotations
-
 import itertools
 import secrets
 import threading

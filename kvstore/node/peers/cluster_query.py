@@ -14,8 +14,6 @@ Rule 3: an expired query is not executed. Nobody is waiting for it, and a KILL m
 late.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import secrets
@@ -24,7 +22,7 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from queue import Empty, SimpleQueue
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from kvstore.errors import KVError, OutcomeUnknownError
 from kvstore.protocol.replies import Argv
@@ -52,15 +50,14 @@ SLOW_BYTES_S: Final = 1 << 20
 CHUNK_BYTES: Final = 64 << 10
 WAITING_MAX: Final = 1000  # queued queries per node; more are dropped
 
-# The type of the first argument of a query's ``answer`` function. The server passes its
-# ``Service``.
-ContextT = TypeVar("ContextT")
-
 _QUERIES: Final[dict[bytes, ClusterQuery[Any]]] = {}
 
 
-class ClusterQuery(Generic[ContextT]):
-    """A type of cluster query. Each is defined next to the command that uses it."""
+class ClusterQuery[ContextT]:
+    """A type of cluster query. Each is defined next to the command that uses it.
+
+    ``ContextT`` is the type of the first argument of ``answer``. The server passes its ``Service``.
+    """
 
     def __init__(
         self, name: str, answer: Callable[[ContextT, Argv], Iterable[bytes]], *, reads: bool = False
@@ -140,7 +137,7 @@ class _PendingQuery:
     chunks: SimpleQueue[_Chunk] = field(default_factory=SimpleQueue)
 
 
-class ClusterQueries(Generic[ContextT]):
+class ClusterQueries[ContextT]:
     """Asks the other nodes for their local state, such as clients, and answers when they ask."""
 
     def __init__(self, context: ContextT, node: RaftNode) -> None:

@@ -11,8 +11,6 @@ secret as the second line, then put it first, then remove the old one. The file 
 changes.
 """
 
-from __future__ import annotations
-
 import codecs
 import logging
 import os

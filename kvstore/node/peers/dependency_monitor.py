@@ -13,8 +13,6 @@ runs in that member's place, because that may be a node of level 11 that says no
 The thread ``server-cron`` calls ``cron``, and any thread may call the other methods.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple

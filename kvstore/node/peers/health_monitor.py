@@ -11,8 +11,6 @@ nothing.
 may call the other methods.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import time

@@ -10,8 +10,6 @@ a message. What a member has said holds while it is down.
 The thread ``server-cron`` calls ``cron``, and any thread may call the other methods.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -5,8 +5,6 @@ each node announces its stop in a message to its peers. Losing that message does
 another stopping node may try in vain to move its clients, and so stop later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

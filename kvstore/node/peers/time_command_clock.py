@@ -1,7 +1,5 @@
 """The clock behind TIME, which never returns the same value twice in a cluster."""
 
-from __future__ import annotations
-
 import threading
 import time
 from typing import Final

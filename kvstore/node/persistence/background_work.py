@@ -10,8 +10,6 @@ do: while it waited for a processor with the GIL held, all other threads would w
 processes do get a lower priority: see ``kvstore/system/background_process.py``.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The SQL that compacts a state file, into a copy or in the steps of ``in_place_compaction.py``."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Collection
 from enum import Enum, auto

@@ -8,8 +8,6 @@ LOG_ARCHIVE_SHORT after a restart.
 Any thread may call the methods. A method that deletes segments may have to wait for the disk.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os
@@ -208,5 +206,5 @@ class DataDisk:
 def _read_cut(path: Path) -> ArchiveCut | None:
     try:
         return ArchiveCut(*map(int, path.read_bytes().split()))
-    except (OSError, ValueError, TypeError):  # the file is missing, or a crash has torn it
+    except OSError, ValueError, TypeError:  # the file is missing, or a crash has torn it
         return None

@@ -15,8 +15,6 @@ This module does no I/O. ``data_disk.py`` measures a node's disk, and carries th
 The reasons are in docs/adr/0064.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final, NamedTuple
 

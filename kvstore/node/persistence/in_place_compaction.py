@@ -10,8 +10,6 @@ disk may interrupt the work anywhere, and it continues after the next save.
 ``StateDb`` calls this after a save, with its lock held.
 """
 
-from __future__ import annotations
-
 import errno
 import sqlite3
 from collections.abc import Callable

@@ -8,8 +8,6 @@ line with three numbers:
     process id, keys loaded, total keys
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Iterator, Mapping

@@ -12,8 +12,6 @@ one, the ``Dialect`` decides whether the file gets the format of Redis 7.4 or th
 servers refuse such a file by its header, so no server loads the fields without their expiry.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import subprocess

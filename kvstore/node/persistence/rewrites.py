@@ -13,8 +13,6 @@ usually deletes them, which leaves little to write.
 Any thread may call these functions. Without the store lock, the sizes are approximate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final

@@ -4,8 +4,6 @@ The code gives sqlite much work in few calls. Each call releases the GIL, and on
 takes milliseconds to get the GIL back.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import cache

@@ -11,8 +11,6 @@ slows down the applying of log entries.
 Only one thread saves at a time. Any thread may read the properties.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence

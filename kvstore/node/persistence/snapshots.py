@@ -5,8 +5,6 @@ magic number, the format version, the size of the database, and the BLAKE2b chec
 database. Its numbers are big-endian.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sqlite3

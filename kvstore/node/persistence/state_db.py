@@ -23,8 +23,6 @@ One thread at a time works with the database, and the others wait. The thread ``
 saves, opens snapshots for followers, and installs the snapshots that arrive.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sqlite3

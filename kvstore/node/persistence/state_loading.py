@@ -1,7 +1,5 @@
 """Reads the rows of a state file: loads them into a store, or verifies them with little memory."""
 
-from __future__ import annotations
-
 import itertools
 import sqlite3
 import struct

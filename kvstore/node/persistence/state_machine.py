@@ -11,8 +11,6 @@ The old state file stays until the snapshot is loaded, so that the node can relo
 the snapshot is damaged.
 """
 
-from __future__ import annotations
-
 import gc
 import itertools
 import logging
@@ -582,7 +580,7 @@ class _IncomingSnapshot:
         """
         try:
             saved_index, reload = stack.enter_context(self._saved.open_for_reload())
-        except (OSError, StateError):
+        except OSError, StateError:
             return None
         return reload if saved_index == self._machine.store.applied_index else None
 

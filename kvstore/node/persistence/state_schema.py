@@ -9,8 +9,6 @@ A new table or kind of row needs a new format version: add a line to ``_FIRST_LE
 ``_LATER_SCHEMA``.
 """
 
-from __future__ import annotations
-
 import errno
 import sqlite3
 import struct

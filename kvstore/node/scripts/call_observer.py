@@ -16,8 +16,6 @@ run again is not counted twice.
 Rule 2: keys and arguments are recorded only up to a limit. Observing a script must never break it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache

@@ -6,8 +6,6 @@ barrier is wasted on a batch that writes. So it starts early only if the same sc
 the last time.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 from typing import Final

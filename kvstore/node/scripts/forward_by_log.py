@@ -16,8 +16,6 @@ Rule 3: no request starts after its deadline, because its client has by then bee
 outcome is unknown.
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -236,7 +234,7 @@ class LogForwarder:
         write = NO_ENVELOPE, encode_script_result(name, replies)
         try:
             self._propose([write], end)
-        except (RaftError, KVError):
+        except RaftError, KVError:
             self._release(name)
 
     def _release(self, name: bytes) -> None:

@@ -23,8 +23,6 @@ An outcome is a list of encoded replies, with three special cases:
 The answers that go through the log are in ``kvstore/store/state/forwarded_script_entries.py``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Decodes, on the primary, a script request that a secondary has forwarded."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from kvstore.errors import KVError

@@ -13,8 +13,6 @@ lost, the sender resends the request, and is told to submit it as a new one (ASK
 safe, because the first run had no effect.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

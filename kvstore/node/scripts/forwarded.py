@@ -22,8 +22,6 @@ Requests that can't be sent as a message go through the log: see
 ``kvstore/node/scripts/forward_by_log.py``.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Lists the functions of libraries in a child process, for a node that has no script worker yet."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Sequence

@@ -7,8 +7,6 @@ argument (0 for none), and the reason.
 The results match Redis, including C's behavior on overflow.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -284,7 +282,7 @@ def _pop_string_size(found: list[float | bytes]) -> int:
     """Remove and return the last unpacked value, which the format ``c0`` uses as its length."""
     try:
         return int(_number_argument((found.pop(),), 1))
-    except (IndexError, _ArgumentError):
+    except IndexError, _ArgumentError:
         raise _ArgumentError(0, "format 'c0' needs a previous size") from None
 
 

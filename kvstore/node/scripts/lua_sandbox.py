@@ -13,8 +13,6 @@ Rule 3: a script may catch the error of a limit, but can't hide it: see ``take_l
 Replies are encoded as RESP here, because Redis' conversions depend on Lua's types.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain

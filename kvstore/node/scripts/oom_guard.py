@@ -12,8 +12,6 @@ The guard polls, so a process that grows fast enough can still outrun it. It run
 the thread ``script-watchdog``.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 from contextlib import suppress

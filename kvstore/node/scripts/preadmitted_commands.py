@@ -9,8 +9,6 @@ Rule: the fast path never refuses a call. If one of its checks fails, ``_admit``
 the error.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

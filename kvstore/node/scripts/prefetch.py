@@ -15,8 +15,6 @@ only a fixed number of elements, so even a long reply costs much less than the f
 No I/O: ``kvstore/node/scripts/worker_store_cache.py`` does the fetching.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -29,8 +29,6 @@ more data than the ceiling, the batch ends with ``StepRefusedError``.
 the process in which this module runs.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable, Mapping, Sequence

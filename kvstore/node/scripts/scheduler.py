@@ -42,8 +42,6 @@ Each batch is a generator, which starts on the event loop. It moves to the threa
 ``kvstore/node/scripts/task_runner.py``. ``kvstore/node/scripts/runner.py`` is the worker's side.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

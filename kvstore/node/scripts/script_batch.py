@@ -4,8 +4,6 @@ The message format is in ``kvstore/node/scripts/worker_protocol.py``. ``kvstore/
 decides when a batch runs, and commits its writes.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice

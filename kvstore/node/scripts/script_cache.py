@@ -5,8 +5,6 @@ script in the replicated state. A script from EVAL is cached only on the primary
 node, because single-use scripts would grow the state without bound.
 """
 
-from __future__ import annotations
-
 import hashlib
 import threading
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """``ScriptRequest``: one client's unit of work for the script scheduler."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import accumulate, pairwise
 from typing import Final

@@ -17,8 +17,6 @@ Rule 4: requests never wait for the local script worker to start. Until it runs,
 they go to the primary.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial

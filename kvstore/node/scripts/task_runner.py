@@ -15,12 +15,10 @@ Rule 3: the loop finishes an iteration between two tasks. So the writes that one
 are appended before the next task can hold them back again.
 """
 
-from __future__ import annotations
-
 import select
 import threading
 from collections.abc import Callable, Generator
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 from raft.transport.event_loop import EventLoop, Step
 from raft.util.fatal import FatalErrorGuard
@@ -30,8 +28,7 @@ MAY_BLOCK: Final = -1
 # The most bytes of requests, or of one message from the worker, that a task handles on the loop.
 QUICK_BYTES_MAX: Final = 64 * 1024
 
-_Result = TypeVar("_Result")
-Task: TypeAlias = Generator[int, None, _Result]
+type Task[ResultT] = Generator[int, None, ResultT]
 
 
 class TaskRunner:

@@ -23,8 +23,6 @@ Only the script scheduler's running task calls it. The worker's side is
 ``kvstore/node/scripts/worker_store_cache.py``.
 """
 
-from __future__ import annotations
-
 import struct
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -8,8 +8,6 @@ The worker knows only the names of such keys, and not their databases. A command
 needlessly does no harm, because it advances the revision neither here nor in the store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kvstore.store.data.engine.execution_context import ExecutionContext, ExpiryTime

@@ -5,8 +5,6 @@ killing a process can. So the worker holds no authoritative state, and the serve
 everything it sends.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import select

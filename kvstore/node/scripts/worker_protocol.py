@@ -85,8 +85,6 @@ The server answers any row query, and a report of deletions, with TORN if the st
 since the batch began. That ends the batch.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import struct

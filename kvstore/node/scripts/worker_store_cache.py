@@ -11,8 +11,6 @@ Collections are also cached in decoded form (``kvstore/store/data/engine/open_ke
 detect that a single block was replaced. So it is cleared whenever a block is loaded or discarded.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

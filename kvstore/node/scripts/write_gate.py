@@ -3,8 +3,6 @@
 See rule 2 in ``kvstore/node/scripts/scheduler.py``.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

@@ -8,8 +8,6 @@ user definition to the Raft log. So the log has no password in clear text, and n
 versions can't interpret the rules differently.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import secrets

@@ -7,8 +7,6 @@ the ``@handles`` decorator. BACKUP replies with a stream. The CLUSTER handler is
 ``kvstore/node/server_commands/discovery_commands.py``, which implements CLUSTER SLOTS and the like.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import struct
@@ -18,7 +16,6 @@ from contextlib import suppress
 from dataclasses import asdict, replace
 from enum import StrEnum
 from threading import Semaphore
-from typing import TypeVar
 
 from kvstore.errors import (
     BadRequestError,
@@ -61,8 +58,6 @@ from raft.transport.peer_auth import OutdatedPeerError
 log = logging.getLogger(__name__)
 
 _CHUNK_LENGTH = struct.Struct(">I")
-
-_Value = TypeVar("_Value")
 
 
 # ---- Status ------------------------------------------------------------------------------------
@@ -489,7 +484,7 @@ def _parse_newcomer(
     )
 
 
-def _parse_field(parse: Callable[[str], _Value], text: str) -> _Value:
+def _parse_field[ValueT](parse: Callable[[str], ValueT], text: str) -> ValueT:
     """Parse the name, host or port of a new member. Raises BadRequestError.
 
     The rules are as strict as for command-line flags, because every node will dial this address.

@@ -10,8 +10,6 @@ SENTINEL. The leader updates it: see ``MasterAdvertiser``. With ``--secondaries 
 simply told of the leader.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from typing import Final

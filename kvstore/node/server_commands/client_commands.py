@@ -9,8 +9,6 @@ its way through the log, and can't be called back. So KILL closes the client at 
 only when that request has ended. UNBLOCK waits for the end of the blocking command likewise.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain, repeat

@@ -4,8 +4,6 @@ The parameter table is in ``kvstore/node/server_commands/config_parameters.py``.
 (``kvstore/settings/config.py``) give a node's startup values.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Sequence

@@ -9,8 +9,6 @@ There are three kinds of parameters:
 ``kvstore/node/server_commands/replicated_config.py`` replicates new values to all nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial

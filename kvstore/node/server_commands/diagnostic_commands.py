@@ -3,8 +3,6 @@
 The handlers follow the conventions of ``kvstore/node/server_commands/server_commands.py``.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Sequence

@@ -18,8 +18,6 @@ the end of the module have rewritten to show the master as the leader. While no 
 ``kvstore/node/execution/retrying_runner.py`` makes the request wait.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from typing import Final

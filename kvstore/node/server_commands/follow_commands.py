@@ -1,7 +1,5 @@
 """FOLLOW: streams key changes to a client. ``kvstore/node/feeds/change_feed.py`` sends them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Final

@@ -5,8 +5,6 @@ functions it registers. Then the replicated list of libraries is updated by a co
 through the Raft log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

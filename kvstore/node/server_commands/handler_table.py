@@ -3,8 +3,6 @@
 Every module that uses ``@handles`` is imported here, which registers its handlers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Final

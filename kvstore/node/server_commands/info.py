@@ -19,8 +19,6 @@ Commandstats: a node counts the calls of its own clients, but applies the writes
 times ``calls``. Latencystats is empty, because no percentiles are kept for single commands.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import resource
@@ -480,7 +478,7 @@ def _main_thread_cpu(thread_id: int | None) -> Section:
         text = read_proc_file(f"/proc/self/task/{thread_id}/stat")
         # See proc(5): these are the 14th and 15th field. The name in parentheses may hold spaces.
         user, system = map(int, text.rpartition(b")")[2].split()[11:13])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return {
         "used_cpu_sys_main_thread": system / _CLOCK_TICKS_PER_S,

@@ -4,8 +4,6 @@ OVERVIEW and SCAN reply with JSON objects, from which ``kvstore/store/commands/m
 report. The handlers follow the conventions of ``kvstore/node/server_commands/server_commands.py``.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from typing import Final

@@ -5,8 +5,6 @@ the clients with HANDOVER FINISH. The pause and the redirect are part of the rep
 they hold on all nodes and survive failovers. See ``kvstore/store/state/migration.py``.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 import time

@@ -70,8 +70,6 @@ These subcommands run on the event loop unless they have to wait. There they nev
 lock, because a busy node must answer them too.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import secrets

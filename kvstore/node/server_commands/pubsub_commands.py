@@ -5,8 +5,6 @@ reply with one push per channel, and return None. ``kvstore/node/feeds/subscribe
 subscriptions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from itertools import chain

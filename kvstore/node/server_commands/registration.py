@@ -7,30 +7,27 @@ The usage, flags and help text are in ``kvstore/store/commands/server_command_sp
 and the state machine read them too (docs/adr/0031). The tables here change only during imports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.node.client_state.client import Client
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.store.commands.registry import COMMANDS
 
 Handler = Callable[[Client, Argv], Reply]
-_HandlerT = TypeVar("_HandlerT", bound=Handler)
 
 COMMAND_HANDLERS: Final[dict[str, Handler]] = {}
 SUBCOMMAND_HANDLERS: Final[dict[str, dict[bytes, Handler]]] = {}  # by command, then by subcommand
 
 
-def handles(name: str) -> Callable[[_HandlerT], _HandlerT]:
+def handles[HandlerT: Handler](name: str) -> Callable[[HandlerT], HandlerT]:
     """Return a decorator that registers the handler of a command, such as "CONFIG GET"."""
     command, _, rest = name.partition(" ")
     subcommand = rest.encode()
     undeclared = f"declare {name} in kvstore/store/commands/server_command_specs.py"
     assert command in COMMANDS, undeclared
 
-    def register(handler: _HandlerT) -> _HandlerT:
+    def register(handler: HandlerT) -> HandlerT:
         if subcommand:
             assert subcommand in COMMANDS[command].subcommand_table.arities, undeclared
             registered = SUBCOMMAND_HANDLERS.setdefault(command, {}).setdefault(subcommand, handler)

@@ -9,8 +9,6 @@ that it was started with.
 ``apply_changes`` runs on the apply thread, the rest on client threads.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from functools import partial

@@ -3,8 +3,6 @@
 EVAL, EVALSHA and FCALL take the normal request path: ``kvstore/node/execution/engine.py``.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from queue import SimpleQueue

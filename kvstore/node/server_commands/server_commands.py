@@ -10,8 +10,6 @@ raises NoLeaderError, it is called again once there is a primary
 are in ``kvstore/store/commands/server_command_specs.py``.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Dispatch for commands with subcommands, such as CONFIG, with Redis' error messages."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kvstore.errors import BadRequestError

@@ -4,8 +4,6 @@ The handlers follow the conventions of ``kvstore/node/server_commands/server_com
 texts. ``kvstore/node/feeds/tracking/tracker.py`` sends the invalidations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -14,8 +14,6 @@ The handlers run on the client's thread, like those of
 ``kvstore/node/server_commands/server_commands.py``.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence, Set
 from functools import partial

@@ -5,8 +5,6 @@ check permissions. It answers only commands about the topology, and those that c
 on connect.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.errors import (

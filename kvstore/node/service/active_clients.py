@@ -11,14 +11,10 @@ Rule: change a client's state first, and mark the client afterwards. The periodi
 mark first, and reads the state afterwards. So no change is missed.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from typing import Final, NamedTuple, Protocol, TypeVar
-
-_Key = TypeVar("_Key")
+from typing import Final, NamedTuple, Protocol
 
 
 class ClientGroup(NamedTuple):
@@ -119,7 +115,7 @@ class ActiveClients:
             self._host_sizes[group.host] += 1
 
 
-def _decrement(counts: Counter[_Key], key: _Key) -> None:
+def _decrement[KeyT](counts: Counter[KeyT], key: KeyT) -> None:
     counts[key] -= 1
     if not counts[key]:
         del counts[key]

@@ -21,8 +21,6 @@ finds the notice when it wakes from a hang.
 A node that is cut off from all others gets no notice: see docs/adr/0027.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

@@ -7,8 +7,6 @@ The event loop must not block, so there it raises BarrierNeededError. ``ClientRe
 command again when the wait is over.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable

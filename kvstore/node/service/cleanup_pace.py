@@ -15,8 +15,6 @@ While one step can't hold them all, or writes hold the memory over its limit, st
 despite rules 2 and 3 (``kvstore/node/service/proposals.py``). Only the cron's thread uses this class.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -8,8 +8,6 @@ proposed again.
 Only client requests wait. Elections, replication and peer requests continue.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

@@ -6,8 +6,6 @@ node (ONCE PROBE) whether it closed the connection on purpose. A *token* is the 
 the proxy names the connection.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from typing import Final

@@ -12,8 +12,6 @@ These cases do not need this module:
 - For forwarded scripts, ``ScriptForwarder.forward`` makes its own request for prompt reports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sized
 
 from kvstore.node.feeds.feeds import Feeds

@@ -4,8 +4,6 @@ display.
 The node checks itself again for each request. The other nodes' reports are at most a second old.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from types import MappingProxyType

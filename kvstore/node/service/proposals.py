@@ -1,7 +1,5 @@
 """Builds and proposes this node's log entries: clients' writes, system keys, expiry and eviction."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections import Counter

@@ -3,8 +3,6 @@
 The settings that are in effect are in ``kvstore/settings/config.py``.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Mapping
 from dataclasses import dataclass, field

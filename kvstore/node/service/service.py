@@ -4,8 +4,6 @@ Command handlers receive the calling ``Client`` (``kvstore/node/client_state/cli
 ``Service`` through it.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

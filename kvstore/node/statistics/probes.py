@@ -1,7 +1,5 @@
 """Periodic readings of a node's disk, links and processor. Written by the thread ``server-cron``."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections import deque

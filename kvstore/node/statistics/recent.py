@@ -9,8 +9,6 @@ from existing counters at the start of each interval.
 Rule 3: nothing is locked. An occasional lost count is harmless.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter, deque

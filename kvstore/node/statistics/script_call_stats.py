@@ -5,8 +5,6 @@ that runs a script counts its commands. The node to which the client is connecte
 MONITOR, and records the latency.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 

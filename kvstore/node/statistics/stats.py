@@ -4,8 +4,6 @@ Requests that arrive together are timed together, so the fast path pays almost n
 is locked: the figures are informational, and an occasional lost count is harmless.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import math

@@ -12,8 +12,6 @@ does the node lack Lua.
 The thread ``main`` makes the first check, and the thread ``watchdog`` all others.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

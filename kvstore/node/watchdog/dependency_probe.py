@@ -6,8 +6,6 @@ The node can't try them itself. After an upgrade of the operating system it stil
 Python, while its children, and the node after its next restart, get the new one.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

@@ -6,8 +6,6 @@ out. So the requests run on a thread of their own, ``loading-peers``, which exis
 member is not connected.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from contextlib import suppress

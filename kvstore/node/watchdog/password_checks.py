@@ -19,8 +19,6 @@ Rule 4: the primary records in the state whether it has a node password, so that
 ``check`` runs on the thread ``watchdog``.
 """
 
-from __future__ import annotations
-
 import hmac
 import logging
 import math

@@ -30,8 +30,6 @@ If applying that deletion would remove the last password, the deletion is only r
 the work at the start on the thread ``main``.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Sequence

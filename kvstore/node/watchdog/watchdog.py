@@ -23,8 +23,6 @@ partition each query waits for its timeout, which delays all later checks. So pe
 must be punctual belongs in ``kvstore/node/connections/cron.py``.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

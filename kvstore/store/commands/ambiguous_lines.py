@@ -7,8 +7,6 @@ or ``what you see is what you get`` are no valid options, and remain values.
 This module does no I/O. ``kvstore/store/commands/text_protocol.py`` and the interactive prompt use it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Final

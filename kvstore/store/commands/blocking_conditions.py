@@ -9,8 +9,6 @@ there, or null. Blocked clients are not part of the replicated state
 (``kvstore/node/feeds/blocking/blocked_clients.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import islice, takewhile

@@ -5,8 +5,6 @@ Commands on keys are declared with their functions: see
 connection, the server or the cluster: ``kvstore/node/server_commands/`` has their functions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, Literal
 

@@ -21,8 +21,6 @@ In the plain-text protocol and in server-sent events, each key has its own JSON 
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from enum import Enum
 from typing import Final

@@ -1,7 +1,5 @@
 """The commands that client libraries send when they connect, and how a node treats each of them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Flag, auto
 from typing import Final

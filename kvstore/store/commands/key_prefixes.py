@@ -8,8 +8,6 @@ tiny prefixes. So a prefix with little memory is *rolled up* into its parent, fo
 In the literature, the prefixes that remain are called hierarchical heavy hitters.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections import defaultdict

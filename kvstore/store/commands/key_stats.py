@@ -7,8 +7,6 @@ SET, count in their own functions.
 The keys that requests access are recorded in ``kvstore/store/data/engine/lru_lfu_tracking.py``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -15,13 +15,11 @@ Key names are decoded to ``str``. A byte that is not UTF-8 becomes a lone surrog
 module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from heapq import heappush, heappushpop, nlargest
 from operator import itemgetter
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.protocol.arguments import decode_arg
 from kvstore.protocol.replies import Argv
@@ -54,7 +52,6 @@ Document = dict[str, Any]  # a JSON object
 Ask = Callable[[Argv], Document]  # sends a MEMORY subcommand, and returns its reply
 # A progress callback. It gets the number of keys examined so far, and the planned total.
 Progress = Callable[[int, int], object]
-_Group = TypeVar("_Group")
 
 
 # ---- On the node ---------------------------------------------------------------------------------
@@ -253,7 +250,7 @@ def build_report(
     }
 
 
-def _rows(column: str, groups: Mapping[_Group, Usage]) -> list[Document]:
+def _rows[GroupT](column: str, groups: Mapping[GroupT, Usage]) -> list[Document]:
     """Turn the memory usage of each group of keys into a report row, the largest first.
 
     ``column`` is the field that holds the group's name. Groups without keys are left out.

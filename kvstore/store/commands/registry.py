@@ -7,8 +7,6 @@ level that the command needs. The client library reads this table too.
 Nothing here needs a store, a connection or a clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from itertools import pairwise
 from types import MappingProxyType

@@ -22,8 +22,6 @@ This module does no I/O. ``kvstore/node/connections/connection.py`` uses it. Rea
 ``kvstore/store/commands/registry.py``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, Literal
 

@@ -6,8 +6,6 @@ imports neither package. Commands on keys are declared with their functions: see
 ``kvstore/store/data/engine/command_declaration.py``.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -16,8 +16,6 @@ This module does no I/O. It splits request lines and encodes reply lines, for
 ``kvstore/store/commands/request_parser.py`` and ``kvstore/node/connections/connection.py``.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import math

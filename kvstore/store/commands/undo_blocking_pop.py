@@ -1,7 +1,5 @@
 """Requeues the elements that a blocking command has popped."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import chain

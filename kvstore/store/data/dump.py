@@ -7,8 +7,6 @@
 can read them.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from kvstore.errors import BadRequestError, TooLargeError

@@ -4,8 +4,6 @@ GETS also returns the whole value. The plain-text protocol shows that as JSON: a
 list and a set as arrays, a sorted set as an object of scores, and a stream as its entries in order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

@@ -8,8 +8,6 @@ is deleted, as it still takes memory.
 The caller holds the store lock to get a page, but may iterate over the page without the lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Generic commands on keys and their expiry."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple

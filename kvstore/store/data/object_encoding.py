@@ -4,8 +4,6 @@ Here the answer depends only on the current value. In Redis it also depends on h
 was once large stays a hashtable.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.protocol.arguments import parse_canonical_int

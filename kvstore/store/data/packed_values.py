@@ -10,8 +10,6 @@ without the trailer. Only the plain encodings of ``write_value`` are accepted, a
 So, unlike RESTORE, the command can't create much more data than its request holds.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from typing import Final, NamedTuple
@@ -66,7 +64,7 @@ def _unpack_values(data: bytes) -> Iterator[tuple[RdbValue, int]]:
                 raise RdbError
             content = _read_collection(reader, start, end) if is_collection else data[start:end]
             yield content, expires_ms
-    except (RdbError, struct.error):
+    except RdbError, struct.error:
         raise BadRequestError("Bad data format") from None
 
 

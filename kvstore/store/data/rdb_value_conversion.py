@@ -1,7 +1,5 @@
 """Converts stored values to and from the ``RdbValue`` types, for DUMP, RESTORE and exports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import accumulate, pairwise, starmap
 

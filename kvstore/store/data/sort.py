@@ -3,8 +3,6 @@
 ALPHA compares bytes and ignores the locale, so that every node sorts alike.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice

@@ -36,8 +36,6 @@ or until newer records exceed a budget that is the same on all nodes.
 ``kvstore/store/state/store.py`` calls this module while it applies an entry, under the store lock.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections import OrderedDict

@@ -18,8 +18,6 @@ once all members have it. So does a change to which commands can create much dat
 The caller holds the store lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, Self
 

@@ -27,8 +27,6 @@ All numbers are big-endian. Logs on disk hold these bytes, so a change needs a n
 new column needs only a new cluster level, because a node refuses columns that it does not know.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial

@@ -24,8 +24,6 @@ The secondary logs JOB. The primary logs CALLED, if needed, and then ANSWER in t
 ``ForwardedScriptTable`` applies these commands, under the store lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 from weakref import proxy

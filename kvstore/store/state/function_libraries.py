@@ -8,8 +8,6 @@ FUNCTION DUMP uses Redis' format: for each library an opcode byte and its code, 
 same trailer as in DUMP.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -213,6 +211,6 @@ def library_sources_in_dump(data: bytes) -> list[bytes]:
             if reader.take(1) != _MARK:
                 raise BadRequestError("given type is not a function")
             codes.append(reader.read_string())
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         raise BadRequestError("failed loading the given functions payload") from None
     return codes

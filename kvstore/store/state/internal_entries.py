@@ -19,8 +19,6 @@ else. Requests wait for that entry (``RequestTracker.awaits_level``).
 The first entries of a new cluster's log are built here too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import cycle, islice
 from typing import Final, Protocol

@@ -11,8 +11,6 @@ process may exceed ``--max-memory`` by a quarter under load, and these buffers t
 that quarter (docs/adr/0036).
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 from collections.abc import Iterator

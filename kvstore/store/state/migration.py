@@ -8,8 +8,6 @@ the phase for each log entry, so a new phase begins at the same log index on eve
 leader changes.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Final, NamedTuple

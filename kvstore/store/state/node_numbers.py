@@ -7,8 +7,6 @@ Rule: the number of a removed member is reused only when all other numbers are t
 member's last clients are long gone, even if it kept running for a while after its removal.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Set
 from functools import lru_cache

@@ -5,8 +5,6 @@ failovers. The store refuses a client's write if the entry's timestamp is before
 pause. ``kvstore/node/service/client_pause.py`` makes the clients wait.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 PAUSE_KEY: Final = b"client pause"  # the name of the system key

@@ -7,8 +7,6 @@ instead. The retry may run the read again only if the digest is unchanged.
 This module does no I/O. Callers hold the store lock.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Final
 

@@ -14,8 +14,6 @@ replicas.
 it.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from bisect import bisect_right

@@ -26,8 +26,6 @@ Source: thesis 6.3. ``kvstore/store/state/store.py`` calls this module while it 
 the store lock.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator

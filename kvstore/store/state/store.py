@@ -24,15 +24,13 @@ The store has no lock of its own. ``kvstore/node/persistence/state_machine.py`` 
 around each call, so that a reader never sees half of an MSET. Methods that need no lock say so.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from itertools import zip_longest
 from operator import methodcaller
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from zlib import crc32
 
 from kvstore.errors import (
@@ -189,7 +187,6 @@ _POSITION_BITS: Final = 20
 
 # A command's result: the reply, and the revision of the state after it.
 Result = tuple[Reply, int]
-_Decoded = TypeVar("_Decoded")
 
 
 class ClusterLevel(NamedTuple):
@@ -1345,7 +1342,9 @@ class KeyValueStore:
         return 1
 
 
-def _cache_decoded_payload(cache: dict[bytes, _Decoded], data: bytes, decoded: _Decoded) -> None:
+def _cache_decoded_payload[DecodedT](
+    cache: dict[bytes, DecodedT], data: bytes, decoded: DecodedT
+) -> None:
     if len(cache) >= DECODE_CACHE_MAX:
         # A cached item is normally removed when its log entry is applied. Some items stay behind,
         # for example if the entry is never committed. Clear the cache so that they can't pile up.

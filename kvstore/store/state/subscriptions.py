@@ -17,8 +17,6 @@ ignored. So a node knows exactly which messages follow it (``kvstore/node/feeds/
 The rows are system keys, and do not advance the revision. The caller holds the store lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -7,8 +7,6 @@ few are defined in the module that encodes their value, such as ``kvstore/store/
 caller holds the store lock, except where noted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -21,8 +21,6 @@ This module does no I/O. ``kvstore/node/execution/multi.py`` proposes an EXEC, a
 ``kvstore/store/state/store.py`` executes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha1

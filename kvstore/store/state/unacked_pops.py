@@ -35,8 +35,6 @@ process is gone, the primary requeues its deliveries. ``kvstore/node/feeds/block
 proposes these commands, and ``UnackedPopTable`` applies them, under the store lock.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple, Protocol
 from weakref import proxy
 

@@ -13,8 +13,6 @@ writes nothing but its record. The system key is deleted with the last record th
 ``kvstore/store/state/unacked_pops.py`` keeps the records. The caller holds the store lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final

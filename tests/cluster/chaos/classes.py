@@ -3,8 +3,6 @@
 ``python -m tests.cluster.chaos --list`` prints them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.cluster.chaos import sickness

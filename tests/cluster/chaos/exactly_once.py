@@ -5,8 +5,6 @@ Rule 1: no client gets an error. Each has its own key, so it knows which reply t
 Rule 2: each pushed task reaches the worker once and in order, or is still in the queue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, ClassVar, Final, cast

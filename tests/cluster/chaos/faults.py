@@ -1,7 +1,5 @@
 """Chaos rounds that inject faults into processes, disks, links and clients. See ``stage.py``."""
 
-from __future__ import annotations
-
 import contextlib
 import resource
 import socket

@@ -4,8 +4,6 @@ KV_TEST_DISK names a directory. A file in it named ``PID.slow``, ``PID.crawling`
 ``PID.full`` turns that fault on for the process PID. A file named ``PID`` makes the disk hang.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

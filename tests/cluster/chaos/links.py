@@ -16,8 +16,6 @@ nodes must tolerate both, because connections break (``raft/transport/links.py``
 Rule 3: the proxy refuses connections to a node whose process has died, so that its peers notice.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import random

@@ -16,8 +16,6 @@ Rule 3: scripts and transactions also increment a shared key, which must equal t
 Only rule 2 applies to the Sentinel client, because its master may exit.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import shutil

@@ -11,8 +11,6 @@ A run that does not pass keeps its history and the nodes' files, and prints thei
 The clients are in ``workloads.py``, and the fault classes in ``classes.py``.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

@@ -5,8 +5,6 @@ keep its role, for example if it is busy or if the last leadership transfer was 
 ``FaultClass.logged`` lists the early failovers that a run must show. See also ``stage.py``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator

@@ -11,8 +11,6 @@ Only disk faults need a patched server (``faulty_disk_server.py``).
 Rule 3: a round never destroys the durable state of a majority, which Raft could not survive.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """A primary that is only busy is not replaced: real nodes, with the default timers."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -3,8 +3,6 @@
 ``make chaos`` does the long runs.
 """
 
-from __future__ import annotations
-
 import select
 import shutil
 import socket
@@ -12,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from types import SimpleNamespace
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import pytest
 import redis
@@ -46,8 +44,6 @@ SMOKE_S = 10.0
 # Durations to try in turn until a run fails: on a slow machine a short run may miss the bug.
 BROKEN_S = (2.0, 8.0, 32.0)
 SEED = 7
-
-T = TypeVar("T")
 
 
 @pytest.mark.cluster

@@ -1,7 +1,5 @@
 """Chaos runs in which an unhealthy primary is replaced before the election timeout."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """`kv-cluster top` names the cause while real nodes have a slow disk, a slow link or a bad client."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """A cluster of an older release is upgraded one node after the other, while clients write."""
 
-from __future__ import annotations
-
 import sys
 import time
 from functools import partial

@@ -10,8 +10,6 @@ Rule 3: the test's proxy acknowledges a reply (in TCP) before the worker has it.
 because of an injected reset may lose one task.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import defaultdict

@@ -9,8 +9,6 @@ value anyway, the check fails.
 Rule 3: every value is written only once, so that a read shows which write it has seen.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import select

@@ -17,8 +17,6 @@ KV_TEST_DISK names a directory. While it contains a file named after the process
 hang. A file ``PID.fails`` makes the next sync fail with EIO, and is then removed.
 """
 
-from __future__ import annotations
-
 import errno
 import functools
 import os

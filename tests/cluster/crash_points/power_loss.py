@@ -12,8 +12,6 @@ that has grown may end at any byte. An overwritten sector is entirely old or ent
 Rule 3: of the unsynced directory changes, a prefix survives. So a rename may be undone.
 """
 
-from __future__ import annotations
-
 import shutil
 import struct
 import subprocess

@@ -5,8 +5,6 @@ so that it can't recover a write from its peers. Crashes during a snapshot insta
 ``test_power_loss.py``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -4,8 +4,6 @@ The small disks are tmpfs mounts over a node's data directory. Without root, tho
 skipped. ``tests/raft/driver/test_disk_faults.py`` tests how disk faults affect leadership.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

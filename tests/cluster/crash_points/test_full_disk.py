@@ -3,8 +3,6 @@
 The nodes run on small tmpfs mounts, which need root: see ``test_disk_faults.py``.
 """
 
-from __future__ import annotations
-
 import itertools
 import shutil
 import time

@@ -1,7 +1,5 @@
 """How a simulated node behaves after it has dropped its keys to load a snapshot."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Sequence

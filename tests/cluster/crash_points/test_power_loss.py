@@ -4,8 +4,6 @@
 proofs` a few. ``KV_TEST_SEED`` repeats a failed run's random choices, but not its timing.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -4,8 +4,6 @@ Each function calls ``scene.meanwhile()`` once, at the most harmful moment, so t
 change data then. It returns when all nodes are running and connected again.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Callable

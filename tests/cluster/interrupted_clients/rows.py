@@ -5,8 +5,6 @@ closed connection. Losing the state silently fails. kv-proxy must hide these err
 ``Row.is_allowed_error``), except that a ``Feed`` may still end with one.
 """
 
-from __future__ import annotations
-
 import json
 import select
 from collections.abc import Callable, Iterable, Mapping

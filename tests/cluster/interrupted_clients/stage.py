@@ -4,8 +4,6 @@ The nodes are a ``LocalCluster``, because the tests decide when a node times out
 it loses. All nodes share one simulated process, and each proxy has its own.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A proxy that notices a crash late, as on a busy machine."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.interrupted_clients.rows import PASSWORD, has_input

@@ -8,8 +8,6 @@ final save, but loses no unsynced data.
     python -m pytest -n 0 -m "" tests/cluster/interrupted_clients -k "Follow and snapshot"
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping
 from typing import ClassVar

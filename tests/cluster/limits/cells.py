@@ -4,8 +4,6 @@ The server is KV Store or Redis. The row first runs without a limit. The verdict
 comparing its replies and data under the limit with that run.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait

@@ -1,7 +1,5 @@
 """The columns of the limits matrix: context managers that each put a server at one limit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """The expected verdicts of the limits matrix: the same as in Redis, except for ``DIFFERENCES``."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from typing import Final, NamedTuple

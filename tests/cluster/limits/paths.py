@@ -1,7 +1,5 @@
 """The ways to send a row of the limits matrix, built on ``tests/cluster/request_paths/paths.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any, ClassVar, Final, Self

@@ -3,8 +3,6 @@
 python -m tests.cluster.limits.redis_verdicts
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Sequence
 from functools import cache

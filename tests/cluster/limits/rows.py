@@ -3,8 +3,6 @@
 Before a row runs, each key of ``_KEYS`` that its requests mention is created.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 Only ``Store`` uses a node's internals: to fake its disk and clock, and to wait for pending work.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import re

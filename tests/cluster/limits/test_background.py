@@ -4,8 +4,6 @@ As in Redis, this work continues at full memory and stops during CLIENT PAUSE. I
 full disk, because it needs Raft log entries.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from types import NoneType

@@ -4,8 +4,6 @@ Each command adds a known number of bytes, so a test can choose which command cr
 hard limit is ``--max-memory`` plus ``command_margin_bytes``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager

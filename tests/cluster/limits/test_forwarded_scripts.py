@@ -1,7 +1,5 @@
 """Scripts that a secondary forwards to the primary: message order, and reads on a full disk."""
 
-from __future__ import annotations
-
 import threading
 from unittest.mock import patch
 

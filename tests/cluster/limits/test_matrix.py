@@ -6,8 +6,6 @@ correct follows from what Redis does: see ``differences.py``.
     python -m pytest -n 0 -m "" tests/cluster/limits -k noeviction
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Iterator, Mapping, Sequence

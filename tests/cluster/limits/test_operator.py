@@ -3,8 +3,6 @@
 The operator has the password, and opens a new connection after the limit is reached.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack

@@ -3,8 +3,6 @@
 Each script first pops a job, so the length of the list shows whether its writes were kept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

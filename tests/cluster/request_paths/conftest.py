@@ -1,7 +1,5 @@
 """Runs each test that takes ``request_path`` once for each way of sending a request."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, closing

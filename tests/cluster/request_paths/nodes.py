@@ -3,8 +3,6 @@
 Elections are disabled, so each node keeps its role for a whole test module.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import urllib.request

@@ -5,8 +5,6 @@ Each class implements one path. A test that takes the fixture ``request_path`` r
 some paths don't support.
 """
 
-from __future__ import annotations
-
 import base64
 import http.client
 import json

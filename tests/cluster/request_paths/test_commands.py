@@ -1,7 +1,5 @@
 """Every data command has the same reply and statistics on every request path."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import closing

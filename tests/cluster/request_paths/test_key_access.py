@@ -3,8 +3,6 @@
 Nodes sample and exchange accesses on timers, so these tests run on the simulator.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 from functools import cache, partial
 

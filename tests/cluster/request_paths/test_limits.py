@@ -1,7 +1,5 @@
 """Memory limits, size limits, pauses and eviction, on each request path."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.errors import KVError, OutOfMemoryError

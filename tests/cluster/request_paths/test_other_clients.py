@@ -1,7 +1,5 @@
 """What other clients see of a request, on each request path."""
 
-from __future__ import annotations
-
 import re
 from contextlib import ExitStack, closing
 

@@ -1,7 +1,5 @@
 """ACL permissions are enforced on each request path."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.errors import KVError

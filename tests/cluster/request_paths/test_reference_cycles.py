@@ -4,8 +4,6 @@ The garbage collector runs by the number of objects, not by their size. A cycle 
 values in memory for an unknown time, beyond ``--max-memory``.
 """
 
-from __future__ import annotations
-
 import json
 import select
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What operators see of a request: in INFO, in the slow log, and in /metrics."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator

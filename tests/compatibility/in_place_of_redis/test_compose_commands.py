@@ -3,8 +3,6 @@
 There is no real container: the image's entry point runs as PID 1 of a new PID namespace.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import shlex

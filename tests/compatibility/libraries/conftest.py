@@ -1,7 +1,5 @@
 """Fixtures for the tests that run unmodified Redis libraries against a three-node cluster."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

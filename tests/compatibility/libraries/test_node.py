@@ -1,7 +1,5 @@
 """Node.js libraries work as documented, in standalone, Sentinel and cluster mode."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The programs in examples/proxy, run through a real proxy. Each is skipped without its library."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Unmodified Python libraries for Redis work as their documentation shows."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

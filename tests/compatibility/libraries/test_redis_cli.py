@@ -1,7 +1,5 @@
 """The special modes of redis-cli, such as --scan, --bigkeys and --pipe."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 

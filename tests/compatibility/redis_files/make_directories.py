@@ -6,8 +6,6 @@ For each server this writes an archive such as ``redis-8.8.tar.xz``, with one di
 ``MODES``. The ``expected.rdb`` in a directory holds what the same server loaded from it.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 import subprocess

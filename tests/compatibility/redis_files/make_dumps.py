@@ -6,8 +6,6 @@ For each server this writes a file such as ``redis-8.8.rdb.xz``. The keys are se
 which also shows that the server can read this store's DUMP format.
 """
 
-from __future__ import annotations
-
 import lzma
 import re
 import sys

@@ -1,7 +1,5 @@
 """A node starts on the data directory of a Redis, and handles Redis files that appear later."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

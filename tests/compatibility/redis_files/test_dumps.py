@@ -1,7 +1,5 @@
 """All keys load from other servers' dump files. ``make_dumps.py`` has recorded some."""
 
-from __future__ import annotations
-
 import lzma
 from mmap import ACCESS_READ, mmap
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Hash field expiry reaches the Redis replicas that support it. A node refuses the others."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A Redis that starts in a node's directory has every write, or refuses to start."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -4,8 +4,6 @@ The recorded directories come from ``make_directories.py``. To test more servers
 see ``test_servers.py``.
 """
 
-from __future__ import annotations
-
 import lzma
 import tarfile
 import time

@@ -3,8 +3,6 @@
 The tests use the installed servers, and the programs in the colon-separated OTHER_SERVERS variable.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

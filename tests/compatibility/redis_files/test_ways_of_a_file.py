@@ -4,8 +4,6 @@ The backup always has the key ``old``, and a node that has run before has the ke
 must never drop one in favor of the other unless it is told to.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import shutil

@@ -4,8 +4,6 @@ Replies are compared byte for byte, except for unspecified order, random choices
 the intended differences that ``docs/FROM_REDIS.md`` lists.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import defaultdict

@@ -5,8 +5,6 @@ the command table changes. No reply depends on a server's speed: a TTL is either
 lasts about a month or longer, and blocking commands time out immediately.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import shlex

@@ -6,8 +6,6 @@
 Both commands delete all keys of that Redis. Idle times are not compared.
 """
 
-from __future__ import annotations
-
 import json
 import lzma
 import random

@@ -3,8 +3,6 @@
 The replies must be the same whether the requests arrive all at once, in pieces, or one at a time.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise

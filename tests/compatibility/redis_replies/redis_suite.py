@@ -6,8 +6,6 @@
 The suite skips the tests that can't run against an external server. ``_LEFT_OUT`` skips some more.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import subprocess

@@ -7,8 +7,6 @@ This uses the ``redis-server`` on the path, which must be 7.4. Record again afte
 ``chosen.txt`` or adding commands.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import lzma

@@ -1,7 +1,5 @@
 """Sends request histories to Redis or to this store, and returns the raw replies."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """This store and Redis 7.4.7 give the same replies, byte for byte."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """A real Redis that loads a snapshot and replays the replication stream has the store's data."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from collections.abc import Sequence

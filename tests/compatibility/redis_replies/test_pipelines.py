@@ -1,7 +1,5 @@
 """Pipelined requests get the same replies as single ones: at one node, at three, and in Redis."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

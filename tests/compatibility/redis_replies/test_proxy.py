@@ -1,7 +1,5 @@
 """Replies through kv-proxy match those of Redis, apart from what ``comparison.py`` allows."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The data directories that ``make_data.py`` has recorded, one for each release."""
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 from typing import Final

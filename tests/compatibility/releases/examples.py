@@ -1,7 +1,5 @@
 """Extracts the code blocks from the README and the manual, for today and for the last release."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import textwrap
@@ -51,7 +49,7 @@ class Example(NamedTuple):
 def git(*arguments: str) -> str:
     try:
         return subprocess.check_output(["git", *arguments], cwd=ROOT, text=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip("not a full clone: the last release is not here")
 
 

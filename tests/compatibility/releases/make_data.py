@@ -9,8 +9,6 @@ a backup, and is killed. So the directory has both a saved state and a log with 
 To record an earlier release again, use the script from the commit that added its data.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -9,8 +9,6 @@ This script works for 0.15.0 and later. To record an earlier release again, use 
 commit that added its log.
 """
 
-from __future__ import annotations
-
 import itertools
 import lzma
 import random

@@ -4,8 +4,6 @@
 the user docs show. Each line ends with the word by which a page would mention the name.
 """
 
-from __future__ import annotations
-
 import inspect
 import io
 import re

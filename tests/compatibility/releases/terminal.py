@@ -4,8 +4,6 @@ The namespace has the manual's addresses, 10.0.0.1 to 10.0.0.9, with all ports f
 access. It has its own /dev/shm. Paths such as /etc/kv-store are moved into the working directory.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -7,8 +7,6 @@ names that they show. Today's examples in Python and today's transcripts are run
 reasons. All machines of an example share one network namespace (``terminal.py``).
 """
 
-from __future__ import annotations
-
 import pkgutil
 import re
 import shlex

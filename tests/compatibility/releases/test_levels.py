@@ -1,7 +1,5 @@
 """A new write command or option requires a higher feature level, so old nodes never get it."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Each is skipped without its library. ``test_examples.py`` runs the settings for Django.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import closing

@@ -3,8 +3,6 @@
 ``make_data.py`` recorded them, each with the commit in its file name.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sqlite3
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ During an upgrade, nodes of both versions compare state hashes, and a node whose
 serving. ``make_log.py`` recorded each log with the commit in its file name.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from itertools import islice

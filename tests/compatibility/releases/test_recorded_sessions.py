@@ -3,8 +3,6 @@
 They would have expired by now, so the node runs on the simulator, at the time of the recording.
 """
 
-from __future__ import annotations
-
 import time
 from itertools import islice
 

@@ -3,8 +3,6 @@
 Nodes compare its checksum while a cluster is upgraded. If it differed, all replicas would need a full sync.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

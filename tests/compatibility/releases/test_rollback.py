@@ -5,8 +5,6 @@ runs the unit's ``ExecStart``, and a fake ``pip`` does nothing. The new version 
 ``HEAD``.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -4,8 +4,6 @@
 assumes. ``test_examples.py`` runs the other blocks, and the manual of the last release.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from typing import Final

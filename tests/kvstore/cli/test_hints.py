@@ -1,7 +1,5 @@
 """Every suggested command acts on the cluster that the user has named."""
 
-from __future__ import annotations
-
 import ast
 import json
 import os

@@ -1,7 +1,5 @@
 """The Helm chart's hooks and restore flags, without Kubernetes. ``make lab`` runs them in pods."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 from contextlib import ExitStack, suppress

@@ -1,7 +1,5 @@
 """Tests of ``kv-cluster manual`` against a small fake manual."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

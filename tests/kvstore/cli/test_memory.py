@@ -1,7 +1,5 @@
 """``kv-cluster memory``, on real nodes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The console on which ``kv-cluster`` prints its tables."""
 
-from __future__ import annotations
-
 import io
 import sys
 

@@ -1,7 +1,5 @@
 """The subcommands of kv-cluster: parsing, help, KV_ENDPOINTS and completion."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

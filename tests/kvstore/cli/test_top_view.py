@@ -1,7 +1,5 @@
 """``kv-cluster top`` in a terminal of 80 by 24."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

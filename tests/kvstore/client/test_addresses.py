@@ -1,7 +1,5 @@
 """The client with addresses that are unreachable or now belong to another cluster."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The client against fake nodes that redirect, hang, die and lose replies on demand."""
 
-from __future__ import annotations
-
 import math
 import socket
 import threading

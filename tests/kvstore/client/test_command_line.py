@@ -1,7 +1,5 @@
 """kv-client on real nodes: single commands, and transactions and subscriptions at the prompt."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """kv-client's demos, prompt and file import, against fake nodes that fail on demand."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

@@ -1,7 +1,5 @@
 """The client against a real server, behind a proxy that loses replies or hangs on demand."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The flags of kv-client: those shared with redis-cli, and those that earlier versions accepted."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

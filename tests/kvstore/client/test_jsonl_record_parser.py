@@ -1,7 +1,5 @@
 """JSON lines for ``--load`` and ``import``: unambiguous input is accepted, the rest is refused."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import pytest

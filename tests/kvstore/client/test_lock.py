@@ -1,7 +1,5 @@
 """The client library's locks: acquiring, renewing, losing and releasing them."""
 
-from __future__ import annotations
-
 import os
 import re
 import threading

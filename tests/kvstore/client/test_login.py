@@ -1,7 +1,5 @@
 """Parsing node URLs, which may contain a user and a password."""
 
-from __future__ import annotations
-
 import re
 import socket
 import traceback

@@ -1,7 +1,5 @@
 """If a client can't use its password or TLS file, the error names the file and the cause."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

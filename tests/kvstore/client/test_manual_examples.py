@@ -1,7 +1,5 @@
 """The manual pages for client authors: examples run, and every name is documented."""
 
-from __future__ import annotations
-
 import doctest
 import inspect
 import pydoc

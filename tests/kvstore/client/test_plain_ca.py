@@ -1,7 +1,5 @@
 """Our clients accept a CA without the key usage extension, which Python 3.13 refuses by default."""
 
-from __future__ import annotations
-
 import ssl
 
 import pytest

@@ -1,7 +1,5 @@
 """The client across forks and signals: no reply goes to the wrong caller, and nothing leaks."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import multiprocessing

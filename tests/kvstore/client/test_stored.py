@@ -1,7 +1,5 @@
 """The wrappers for stored hashes, lists and sets behave like Python's dict, list and set."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Progress output: losing the terminal does not stop the work."""
 
-from __future__ import annotations
-
 import errno
 import io
 

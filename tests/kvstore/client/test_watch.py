@@ -1,7 +1,5 @@
 """The change feed on real nodes, through ``KVStoreClient.watch`` and server-sent events."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

@@ -1,7 +1,5 @@
 """The Django task backend, tested against this store and against Redis."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -3,8 +3,6 @@
 These tests run on the simulator, where timing is exact.
 """
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor
 

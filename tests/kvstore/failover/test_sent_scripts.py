@@ -1,7 +1,5 @@
 """A connection's record of the scripts that it has sent uses bounded memory."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.failover import sent_scripts

@@ -1,7 +1,5 @@
 """Sessions and connection state: what is sent, sent again and restored."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

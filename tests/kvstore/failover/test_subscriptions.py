@@ -1,7 +1,5 @@
 """What a subscriber remembers, and what it sends to the next node."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.failover.commands import unpack

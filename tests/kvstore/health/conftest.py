@@ -1,7 +1,5 @@
 """The fixture that starts a ``Stage``: a cluster whose nodes check their health often."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

@@ -1,13 +1,10 @@
 """``Stage``: three nodes in this process, and all the tools that report on their health."""
 
-from __future__ import annotations
-
 import json
 import re
 import urllib.request
 from collections.abc import Callable, Sequence
 from io import StringIO
-from typing import TypeVar
 
 import pytest
 from rich.console import Console
@@ -22,10 +19,8 @@ from tests.raft.support.ports import find_free_ports
 from tests.support.in_process.local_cluster import LocalCluster, Node
 from tests.support.processes.cluster import ANSWER_S
 
-T = TypeVar("T")
 
-
-def provokes(*codes: Code) -> Callable[[T], T]:
+def provokes[T](*codes: Code) -> Callable[[T], T]:
     """Declare which problems a test provokes. ``test_coverage.py`` reads that from the source."""
     return lambda test: test
 

@@ -1,7 +1,5 @@
 """Each problem code has a test, its advised commands are run, and serious ones have an alert."""
 
-from __future__ import annotations
-
 import re
 
 from kvstore.health.codes import Code, Severity

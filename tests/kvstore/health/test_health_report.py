@@ -1,7 +1,5 @@
 """The problems that a node derives from its own state and its peers' reports. No node runs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

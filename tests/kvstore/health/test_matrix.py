@@ -5,8 +5,6 @@ and run in this process. Disk and clock failures are patched in. For the status 
 read only ``/status.json``; ``tests/kvstore/node/http/test_server.py`` checks the page in a browser.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import math

@@ -6,8 +6,6 @@ other node hears from.
 Rule 2: while writes commit, no tool says that the cluster is down. A node may say so of itself.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """What a node says of its own health and of its peers', in /readyz, the metrics and STATUS."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The cause of slowness that TOP derives from the nodes' measurements."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.health.codes import Code

@@ -1,7 +1,5 @@
 """A node that can't serve yet says what it waits for, in every place where operators look."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import urllib.error

@@ -17,8 +17,6 @@ the voters lives, another voter takes the lead. As its backup a node sends the f
     FAKE_BUSY         refuses the first changes for now
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """Helpers that run the manager on fake nodes (``fake_node.py``), as an object or as a program."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """``--acl-file`` and ``kv-cluster import users.acl`` on real nodes."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Taking, verifying and restoring backups, with fake nodes."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import shutil

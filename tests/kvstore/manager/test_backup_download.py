@@ -1,7 +1,5 @@
 """``kv-cluster backup`` waits while a node copies a large state, but not for one that hangs."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """The certificate authority (CA) and the certificates that ``kv-cluster certs`` creates."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The tools wait as long as a node makes progress, estimate the time left, and report a stall."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Export to JSON lines, import from them, and import from a running Redis."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

@@ -3,8 +3,6 @@
 OTHER_SERVERS may name more programs to test with, separated by colons.
 """
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

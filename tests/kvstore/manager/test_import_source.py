@@ -1,7 +1,5 @@
 """Reading an import's source: one Redis, or all shards of a Redis Cluster, even as they change."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The manager remembers the nodes' settings between starts, and reports what it keeps or drops."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

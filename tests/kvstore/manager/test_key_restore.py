@@ -1,7 +1,5 @@
 """Copying the keys of a past state into a running node."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ The nodes are fakes without processes. Starting a node from a backup writes its 
 other start raises ``StartedError``.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import json

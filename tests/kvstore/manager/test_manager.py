@@ -1,7 +1,5 @@
 """The manager bootstraps, starts, monitors and stops clusters of fake nodes."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """The manager changes a running cluster of fake nodes: members, leadership and restarts."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Migrating all keys to a Redis Cluster, and back."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 import time

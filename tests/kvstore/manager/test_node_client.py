@@ -1,7 +1,5 @@
 """How the manager describes nodes that are running but don't answer STATUS normally."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The manager treats nodes that were started by hand in its data directory as its own."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 ``tests/kvstore/manager/test_members.py`` tests what the manager says and refuses, with fake nodes.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

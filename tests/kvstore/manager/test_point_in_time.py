@@ -1,7 +1,5 @@
 """``kv-cluster restore --at`` on real nodes."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Managing a cluster through its client ports only, with ``--endpoints``."""
 
-from __future__ import annotations
-
 import json
 import socketserver
 import subprocess

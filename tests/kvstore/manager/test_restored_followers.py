@@ -1,7 +1,5 @@
 """Watchers and a Redis replica that follow a cluster while its data is restored."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """``kv-cluster --cluster-secret-file`` shows the status and repairs users without a login."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

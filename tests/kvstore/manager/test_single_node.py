@@ -1,7 +1,5 @@
 """``stop NAME``, ``start NAME`` and ``restart NAME``, with fake nodes."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """How a cluster's health is assessed and displayed. No node runs."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Parsing of timestamps as people write them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Batched fast-path SETs and GETs have the same effect as executing them one by one."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterator, Sequence

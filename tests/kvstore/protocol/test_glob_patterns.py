@@ -1,7 +1,5 @@
 """Glob matching agrees with a simple reference matcher, and its cost is bounded."""
 
-from __future__ import annotations
-
 import functools
 
 import pytest

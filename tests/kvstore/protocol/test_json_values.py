@@ -1,7 +1,5 @@
 """Values are classified as JSON or text, and both kinds come back as they were stored."""
 
-from __future__ import annotations
-
 import copy
 import json
 import math

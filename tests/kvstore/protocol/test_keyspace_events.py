@@ -1,7 +1,5 @@
 """Keyspace events: their configuration flags, and a comparison with Redis 7.0.15."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

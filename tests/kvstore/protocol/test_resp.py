@@ -1,7 +1,5 @@
 """The RESP reply encoder and parser, with the bytes split into chunks in any way."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from unittest import mock
 

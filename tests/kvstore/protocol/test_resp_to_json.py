@@ -1,7 +1,5 @@
 """The conversion of RESP replies to JSON."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Timeouts in different modules must keep their order. ``timeouts.py`` checks those within it."""
 
-from __future__ import annotations
-
 from pkgutil import resolve_name
 from types import SimpleNamespace
 

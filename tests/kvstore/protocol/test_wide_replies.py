@@ -1,7 +1,5 @@
 """For replies with many elements, the optimized encoder and size agree with simple references."""
 
-from __future__ import annotations
-
 import math
 import random
 import sys

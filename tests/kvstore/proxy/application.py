@@ -1,7 +1,5 @@
 """``Application``: a Redis client without retries, which sees every reply and the disconnect."""
 
-from __future__ import annotations
-
 import socket
 from collections import deque
 

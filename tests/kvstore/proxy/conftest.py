@@ -1,7 +1,5 @@
 """A cluster, and real proxies in front of it."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 
 import pytest

@@ -24,8 +24,6 @@ then LATER_WRITE.
 Every run checks that no callback has raised, and that the proxy has released all its clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import math

@@ -8,8 +8,6 @@ Two things differ from a real cluster: a blocked BLPOP waits in ``NodeConnection
 node's queues, and all addresses lead to this one node, as if replication took no time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import socket

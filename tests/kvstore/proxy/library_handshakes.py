@@ -15,8 +15,6 @@ phpredis 5.3.7. Each had its defaults, except for what its label says:
   did a library pipeline the GET with its handshake.
 """
 
-from __future__ import annotations
-
 # Maps a label to the packets in order. A packet is a list of commands.
 HANDSHAKES: dict[str, list[list[str]]] = {
     "redis-py 8.2": [

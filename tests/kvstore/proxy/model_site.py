@@ -4,8 +4,6 @@ A model node is one CPU that serves three queues in turn: new connections, comma
 loop answers itself, and other requests. Each job costs a fixed amount of CPU time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import math

@@ -1,7 +1,5 @@
 """``Site``: a simulated cluster behind ``kv-proxy --pool``."""
 
-from __future__ import annotations
-
 import time
 from contextlib import ExitStack
 

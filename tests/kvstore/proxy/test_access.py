@@ -1,7 +1,5 @@
 """Logins, TLS and a node's limits, as clients see them through ``kv-proxy``."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -4,8 +4,6 @@
 connection's state.
 """
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from socket import SHUT_WR

@@ -1,7 +1,5 @@
 """The arguments, listeners and HTTP port of ``kv-proxy``."""
 
-from __future__ import annotations
-
 import logging
 import re
 import socket

@@ -7,8 +7,6 @@ of cuts, and ``driven_node.py`` says what is modelled.
 fixed sample of the others.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The proxy must not mistake that close for a timeout, however slow the proxy or t
 tests run on the simulator, whose times are exact.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """``kv-proxy`` while nodes and links fail: on the simulator, and once with real processes."""
 
-from __future__ import annotations
-
 import re
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -3,8 +3,6 @@
 The tests run on virtual time, so their timings do not depend on the machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 

@@ -3,8 +3,6 @@
 Every kind of subscriber listens to every kind of publisher in one run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import Counter, defaultdict

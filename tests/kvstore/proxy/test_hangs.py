@@ -3,8 +3,6 @@
 These tests run on the simulator, whose times are exact.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 These tests run on the simulator. ``call_with_retries`` does what redis-py does by default.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

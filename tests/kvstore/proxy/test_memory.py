@@ -1,7 +1,5 @@
 """The proxy's memory stays bounded, whatever its clients do."""
 
-from __future__ import annotations
-
 import re
 import resource
 import select

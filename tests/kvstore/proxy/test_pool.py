@@ -3,8 +3,6 @@
 The other modules of this folder run both with and without the pool.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import ExitStack

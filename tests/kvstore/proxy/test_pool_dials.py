@@ -1,7 +1,5 @@
 """When ``kv-proxy`` opens connections to nodes, and which client goes first. These are simulated."""
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import ExitStack, contextmanager

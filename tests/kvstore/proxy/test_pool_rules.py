@@ -1,7 +1,5 @@
 """The proxy's lists of commands agree with those of the node."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.failover.commands import pack

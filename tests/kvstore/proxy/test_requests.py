@@ -1,7 +1,5 @@
 """While no node fails, ``kv-proxy`` looks like one standalone Redis to an application."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import subprocess

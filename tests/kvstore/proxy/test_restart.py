@@ -1,7 +1,5 @@
 """Restarts and signals of the proxy. The tests hold its listening sockets, as systemd would."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

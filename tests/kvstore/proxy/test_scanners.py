@@ -1,10 +1,8 @@
 """The proxy's scanners of requests and replies, by example. ``tests/fuzzing/targets.py`` fuzzes them."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable, Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 import pytest
 
@@ -13,8 +11,6 @@ from kvstore.failover.errors import LinkError, ReplyError
 from kvstore.protocol.inline import LINE_BYTES_MAX, UNBALANCED_QUOTES
 from kvstore.proxy.reply_scanner import ReplyScanner, decode
 from kvstore.proxy.request_scanner import RequestScanner
-
-T = TypeVar("T")
 
 LONG_BYTES: Final = 256 * 1024
 CHUNK_BYTES: Final = 256
@@ -30,7 +26,7 @@ def _chunks(data: bytes) -> list[bytes]:
     return [data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES)]
 
 
-def _feed_all(feed: Callable[[bytes], list[T]], chunks: Iterable[bytes]) -> tuple[list[T], int]:
+def _feed_all[T](feed: Callable[[bytes], list[T]], chunks: Iterable[bytes]) -> tuple[list[T], int]:
     """Feed all chunks. Return the results and the bytes allocated, a deterministic measure of cost."""
     found: list[T] = []
     allocated_bytes = 0

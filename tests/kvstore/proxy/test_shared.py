@@ -1,7 +1,5 @@
 """What the proxy logs when it moves its connections to another node."""
 
-from __future__ import annotations
-
 from kvstore.failover.discovery import DiscoveringCluster
 from kvstore.failover.errors import LinkError
 from kvstore.failover.link import FailoverOptions

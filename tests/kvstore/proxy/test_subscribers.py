@@ -3,8 +3,6 @@
 These tests run on the simulator, whose times are exact.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -7,8 +7,6 @@ A send of n bytes can be cut at n + 1 positions. A ``Cutter`` numbers the positi
 links, in both directions, in the order of the sends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import selectors

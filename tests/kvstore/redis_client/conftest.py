@@ -1,7 +1,5 @@
 """Clients of ``kvstore.redis`` for tests that run with both the blocking and the asyncio one."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from contextlib import ExitStack, closing

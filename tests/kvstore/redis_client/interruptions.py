@@ -7,8 +7,6 @@ or put back.
 ``python -m MODULE PORT`` runs the same checks with gevent.
 """
 
-from __future__ import annotations
-
 if __name__ == "__main__":
     from gevent import monkey
 

@@ -1,7 +1,5 @@
 """A TCP proxy in front of one node, which breaks the connection at a chosen request."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections import deque

@@ -1,7 +1,5 @@
 """Every constructor of ``kvstore.redis`` returns a client with failover, or raises an error."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

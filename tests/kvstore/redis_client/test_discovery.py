@@ -1,7 +1,5 @@
 """The option ``discover``, and the URLs that name several nodes."""
 
-from __future__ import annotations
-
 import gc
 import os
 import shutil

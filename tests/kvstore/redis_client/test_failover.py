@@ -1,7 +1,5 @@
 """``kvstore.redis`` on real nodes. A proxy loses a chosen reply, or delivers a request late."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Idle connections in a pool of ``kvstore.redis`` do not slow down a request."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """A call of ``kvstore.redis`` can be interrupted anywhere. ``interruptions.py`` has the checks."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import closing

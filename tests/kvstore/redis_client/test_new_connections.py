@@ -1,7 +1,5 @@
 """A call succeeds even if a stopping node closes new connections before the pool checks them."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

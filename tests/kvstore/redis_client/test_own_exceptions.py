@@ -1,7 +1,5 @@
 """``kvstore.redis`` never confuses an application's exception with a connection error."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """``kvstore.redis`` with TLS, users and a witness, and with servers that have no sessions."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import warnings

@@ -1,7 +1,5 @@
 """How ``kvstore.redis`` tells a dead node from a dead connection and from a slow reply."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

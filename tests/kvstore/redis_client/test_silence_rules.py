@@ -1,7 +1,5 @@
 """When ``kvstore.redis`` gives up on a silent connection, and how it queues handshakes."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

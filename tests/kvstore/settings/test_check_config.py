@@ -1,7 +1,5 @@
 """``--check-config`` finds what would stop or hurt a node, names the setting, and starts nothing."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket

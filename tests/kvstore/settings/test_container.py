@@ -1,7 +1,5 @@
 """The image's entry point accepts our flags, Redis' arguments, and other images' variables."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """``--host *`` listens on IPv4 and IPv6, and IPv4 clients keep their addresses."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

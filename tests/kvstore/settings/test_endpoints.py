@@ -1,7 +1,5 @@
 """How each program parses node lists and TLS variables."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Clients never use up the file descriptors that a node needs for itself."""
 
-from __future__ import annotations
-
 import resource
 import socket
 

@@ -1,7 +1,5 @@
 """A redis.conf, and the arguments of redis-server, become the settings of a single node."""
 
-from __future__ import annotations
-
 import codecs
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A background child process has a lower CPU priority than every node on its machine."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

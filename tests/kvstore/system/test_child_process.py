@@ -1,7 +1,5 @@
 """Running an operator's program: its outcome is reported, and none of its processes survives."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

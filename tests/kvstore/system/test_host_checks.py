@@ -4,8 +4,6 @@ Rule: the operating system makes the host misbehave (by a mount, a limit, a filt
 not a patch of the server.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import platform

@@ -1,7 +1,5 @@
 """Listen queues are shortened during a storm of reconnects, and only then."""
 
-from __future__ import annotations
-
 import socket
 from types import SimpleNamespace
 

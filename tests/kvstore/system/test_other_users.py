@@ -1,7 +1,5 @@
 """Other users of the machine can read no secret or value, in ``ps`` or in a file."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

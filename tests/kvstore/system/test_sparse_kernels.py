@@ -1,7 +1,5 @@
 """Nodes and the proxy serve where socket options, ioctls, /proc and C functions are missing."""
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil

@@ -1,7 +1,5 @@
 """Clients never use up a container's threads, and a burst of connections is not refused."""
 
-from __future__ import annotations
-
 import os
 import resource
 import socket

@@ -1,7 +1,5 @@
 """``kvstore.testing.Cluster`` injects real faults, explains failed starts, and cleans up."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

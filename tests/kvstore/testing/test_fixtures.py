@@ -1,7 +1,5 @@
 """The pytest plugin, tested in a separate pytest run."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

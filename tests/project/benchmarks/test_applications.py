@@ -1,7 +1,5 @@
 """How ``benchmarks/applications.py`` turns the times of its rounds into a table."""
 
-from __future__ import annotations
-
 from benchmarks.harness.doc_tables import applications_table
 
 

@@ -1,7 +1,5 @@
 """How ``benchmarks/harness/call_outcomes.py`` derives downtime and lost writes from calls."""
 
-from __future__ import annotations
-
 from benchmarks.harness.call_outcomes import (
     Call,
     FaultImpact,

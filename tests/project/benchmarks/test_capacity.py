@@ -1,7 +1,5 @@
 """The capacity estimator: its command line, its arithmetic, and the latency tables."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the workloads and the result tables of ``benchmarks/command_costs.py``."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.blocks import new_store

@@ -1,7 +1,5 @@
 """Tests of the loads and the tables of ``benchmarks/compare.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

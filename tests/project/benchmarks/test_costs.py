@@ -1,7 +1,5 @@
 """The parts of ``benchmarks/costs.py`` that need neither valgrind nor strace."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

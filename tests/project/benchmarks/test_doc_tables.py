@@ -1,7 +1,5 @@
 """Tables of the manual that are computed from recorded results."""
 
-from __future__ import annotations
-
 from benchmarks.harness.cache_tables import cache_summary
 from benchmarks.harness.doc_tables import (
     PAGE_TABLES,

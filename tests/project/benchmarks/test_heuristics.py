@@ -1,7 +1,5 @@
 """The patches with which a benchmark disables timing heuristics still apply to the source."""
 
-from __future__ import annotations
-
 import ast
 
 import pytest

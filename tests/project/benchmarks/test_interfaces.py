@@ -1,7 +1,5 @@
 """Tests of ``benchmarks/interfaces.py``."""
 
-from __future__ import annotations
-
 import json
 from contextlib import ExitStack
 from pathlib import Path

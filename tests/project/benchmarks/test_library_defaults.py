@@ -1,7 +1,5 @@
 """Tests of the error counts, skipped libraries and tables of ``benchmarks/library_defaults.py``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

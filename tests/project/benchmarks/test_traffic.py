@@ -1,7 +1,5 @@
 """Tests of the load generator, the result checks and the tables of ``benchmarks/traffic.py``."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from pathlib import Path

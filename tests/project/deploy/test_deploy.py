@@ -1,7 +1,5 @@
 """Each file in deploy/ passes its validator, and matches the programs' flags and ports."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

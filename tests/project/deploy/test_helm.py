@@ -1,7 +1,5 @@
 """Tests of the rendered Helm chart. ``make lab`` installs the chart in a real Kubernetes."""
 
-from __future__ import annotations
-
 import base64
 import functools
 import json

@@ -1,7 +1,5 @@
 """Monitoring: the alert rules and panels of deploy/, and the metrics behind them."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ Run ``python -m tests.project.guides [STORY ...]`` as root. Only output that dif
 ids, times and figures is rewritten. Read the diff, because wrong output is recorded too.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import time

@@ -7,8 +7,6 @@ is mounted into all machines, read-only. No packet leaves the network.
 ``tests/project/guides/stand_ins.py`` has the programs that can't run for real here.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import py_compile

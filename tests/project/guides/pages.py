@@ -6,8 +6,6 @@ A ``text`` block that follows it directly is what each of these machines prints.
 print what ``outputs.md`` has for that step, or else nothing.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

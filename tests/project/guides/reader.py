@@ -1,7 +1,5 @@
 """A simulated operator who follows the guides on test machines, and the failure scenarios."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -4,8 +4,6 @@
 the name that it is called by. It imports nothing of ours. Unknown arguments make a stand-in fail.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import shlex

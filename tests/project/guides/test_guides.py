@@ -16,8 +16,6 @@ following programs are stand-ins here, and real in ``make lab``:
 - ``promtool query`` scrapes the nodes as Prometheus' user, with the installed configuration. It evaluates no alert.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -3,8 +3,6 @@
 ``test_guides.py`` and ``tests/compatibility/releases/test_rollback.py`` run the script against real nodes.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -8,8 +8,6 @@ The lab runs in new network, mount and PID namespaces. So it has no link to the 
 process, mount or address outlives it.
 """
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import hashlib

@@ -4,8 +4,6 @@ Each reply must be the last one plus 1. A lost write would repeat a number, and 
 skip a number. The client never sends a request again.
 """
 
-from __future__ import annotations
-
 from tests.project.lab.site import say, wait_until
 
 REPEAT = "-r -1 -i 0.5"

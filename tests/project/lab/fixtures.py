@@ -4,8 +4,6 @@ A deployment takes minutes, so the scenarios of a file share one where they can.
 it healthy. After a failure, the next scenario gets a new one.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack
 from pathlib import Path

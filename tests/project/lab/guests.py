@@ -5,8 +5,6 @@ other and with HOST. That address serves the packages, an image registry, an S3 
 Kubernetes' control plane and DNS. Nothing here has to be stopped: the namespaces' end kills it all.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """Faults of a pod's memory, its machine and DNS, and a first install that fails. See README.md."""
 
-from __future__ import annotations
-
 import json
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """A site's machines over ssh, with the interface that the reader of ``tests/project/guides`` expects."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 

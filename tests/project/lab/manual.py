@@ -1,7 +1,5 @@
 """Finds the manual's commands that are not steps of ``tests/project/guides``."""
 
-from __future__ import annotations
-
 import re
 
 from tests.support.program import ROOT

@@ -1,7 +1,5 @@
 """The image under a real Docker: in place of Redis', and with Compose. README.md says how to run this."""
 
-from __future__ import annotations
-
 from contextlib import closing, contextmanager
 
 import pytest

@@ -1,7 +1,5 @@
 """Each operation on the chart, with three real kubelets. README.md says how to run this."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

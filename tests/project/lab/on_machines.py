@@ -1,7 +1,5 @@
 """Scenarios for the cluster of PRODUCTION.md under real systemd. See README.md."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """Operates the Helm chart through ``kubectl`` and ``helm``. Also a pytest plugin with its fixtures."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

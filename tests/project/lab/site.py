@@ -4,8 +4,6 @@ The scenarios know nothing else of it than this file offers. They never read the
 or kubeconfig of whoever runs them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The parts of the lab that need no guest."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.project.lab.counter import check_replies

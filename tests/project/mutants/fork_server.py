@@ -7,8 +7,6 @@ Each line on stdin requests one run, as JSON: the source tree, a file for the ou
 arguments that would follow ``python -m``. The reply is the run's exit status.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import runpy

@@ -11,8 +11,6 @@ Rule 2: only a test that runs and fails catches a mutant. If the changed file ca
 uses a name that does not exist, the mutant itself is broken and proves nothing.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import compileall

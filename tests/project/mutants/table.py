@@ -4,8 +4,6 @@
 mutant too. ``tests/project/mutants/test_table.py`` names the mutants that no longer match.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final, NamedTuple
 

@@ -3,8 +3,6 @@
 ``make mutants`` runs the mutants from the command line, and prints what caught each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks that the table of mutants matches the current source and tests."""
 
-from __future__ import annotations
-
 import ast
 import re
 

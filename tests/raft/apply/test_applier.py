@@ -1,7 +1,5 @@
 """Tests of the applier. No other thread may see the state machine with a half-applied entry."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """Cluster time advances steadily despite wall clock jumps, and is the same on all members."""
 
-from __future__ import annotations
-
 import time
 from itertools import count
 

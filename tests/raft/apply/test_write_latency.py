@@ -1,7 +1,5 @@
 """Tests of the trace that breaks a slow write's latency down into phases."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.apply.write_latency import TRACED_EVENTS_MAX, LatencyTrace, WritePhases

@@ -4,8 +4,6 @@ The causes are a hung disk, slowness, a cut link or a preferred leader. Time is 
 default timeouts (see ``tests/raft/support/timed_cluster.py``).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of splitting long commands into chunks, and of reassembling them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import pytest

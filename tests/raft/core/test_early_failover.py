@@ -3,8 +3,6 @@
 Time is simulated, with the default timeouts (see ``tests/raft/support/timed_cluster.py``).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A planned failover elects the chosen successor, and a failed election is soon retried."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.raft.support.failover_times import fail_over

@@ -1,7 +1,5 @@
 """Leadership transfer (thesis 3.10): another server takes over without an election timeout."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

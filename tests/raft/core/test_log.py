@@ -1,7 +1,5 @@
 """Tests of the core's log: its terms, its cache, and which entries are durable."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

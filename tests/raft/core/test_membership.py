@@ -1,7 +1,5 @@
 """Tests of ``MembershipLog``, which knows the membership in force at each log index."""
 
-from __future__ import annotations
-
 from raft.core.membership import Membership, MembershipLog
 from tests.raft.support.raft_servers import membership
 

@@ -3,8 +3,6 @@
 See also ``scenarios/learner*.txt`` and ``scenarios/removal*.txt``.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

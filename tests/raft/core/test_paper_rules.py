@@ -5,8 +5,6 @@
 scenarios are in ``tests/raft/scenarios``.
 """
 
-from __future__ import annotations
-
 import random
 from itertools import pairwise
 

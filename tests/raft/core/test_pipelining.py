@@ -1,7 +1,5 @@
 """Tests of pipelining: while a follower's reply is late, the leader sends further appends."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.core import leadership

@@ -4,8 +4,6 @@ No message may leave before the state that it depends on is durable, and every b
 rules of elections and replication are in ``tests/raft/core/test_paper_rules.py``.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

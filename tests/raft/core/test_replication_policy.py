@@ -4,8 +4,6 @@ Followers that the quorum needs get entries at once. The others (spares) get the
 batches.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

@@ -8,8 +8,6 @@ After an intended change, ``REGENERATE=1 pytest tests/raft/core/test_scenarios.p
 traces. Read the difference before you commit it.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re
@@ -330,7 +328,7 @@ class Stage:
         """A client proposes a command."""
         try:
             self._core(name).propose([command.encode()])
-        except (NoLeaderError, NotLeaderError):
+        except NoLeaderError, NotLeaderError:
             self.trace.append(f"{name} does not lead")
         self._work(self.servers[name])
 
@@ -338,7 +336,7 @@ class Stage:
         """A client asks for a linearizable read."""
         try:
             self._readers(self._core(name)).add(token)
-        except (NoLeaderError, NotLeaderError):
+        except NoLeaderError, NotLeaderError:
             self.trace.append(f"{name} does not lead")
         self._work(self.servers[name])
 

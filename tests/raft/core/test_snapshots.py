@@ -3,8 +3,6 @@
 See also ``scenarios/snapshot.txt``.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

@@ -6,8 +6,6 @@ paper's rules are in ``tests/raft/core/test_paper_rules.py``, and membership cha
 ``tests/raft/core/test_membership_changes.py``.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the witness, a voter that keeps the log but no data, and leads only to hand over."""
 
-from __future__ import annotations
-
 import threading
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of when a freshly started node counts as caught up."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that followers learn of commits without a timer. The nodes' clock is frozen to prove it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

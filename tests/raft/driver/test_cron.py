@@ -1,7 +1,5 @@
 """Tests of a leader's background writes (cron), which it proposes one batch at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
 from types import SimpleNamespace

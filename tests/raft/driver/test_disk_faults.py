@@ -1,7 +1,5 @@
 """Tests of whole nodes whose disk is full, read-only or hung."""
 
-from __future__ import annotations
-
 import errno
 import threading
 import time

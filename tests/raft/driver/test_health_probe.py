@@ -1,7 +1,5 @@
 """The health probe tells the failure detector how busy the node is, and which links are down."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """The log writer compacts the log in steps."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from unittest import mock

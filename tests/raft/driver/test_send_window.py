@@ -2,8 +2,6 @@
 one.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from random import Random
 from statistics import median

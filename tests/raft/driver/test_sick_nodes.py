@@ -3,8 +3,6 @@
 ``tests/raft/core/test_early_failover.py`` tests the rules in simulated time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests of the snapshotter in isolation: how it saves, sends and receives snapshots."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests that the driver does its steps in a safe order, such as syncing before it sends."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Iterator, Sequence

@@ -4,8 +4,6 @@
 real server processes.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests of long commands, which real nodes replicate as several small entries (chunks)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from queue import SimpleQueue

@@ -1,7 +1,5 @@
 """Tests of the subscription with which a follower asks its leader to report commits at once."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.core.consensus import RaftCore

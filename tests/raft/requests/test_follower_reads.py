@@ -1,7 +1,5 @@
 """A follower's read index requests to its leader, and which replies it accepts."""
 
-from __future__ import annotations
-
 from raft.core.consensus import RaftCore
 from raft.core.messages import ReadIndexReply, ReadIndexRequest
 from raft.requests.follower_reads import RESEND_TICKS, ReadIndexClient

@@ -1,7 +1,5 @@
 """Tests of forwarding writes from a follower to its leader: none is appended twice, or lost."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

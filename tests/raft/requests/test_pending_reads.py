@@ -1,7 +1,5 @@
 """Tests of the queue of pending reads. Each read must get exactly one answer."""
 
-from __future__ import annotations
-
 from raft.requests.pending import PendingRequest
 from raft.requests.read_index import PendingReads
 

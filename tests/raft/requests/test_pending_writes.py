@@ -1,7 +1,5 @@
 """Tests of the table of pending writes. Each write runs at most once, and gets one answer."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

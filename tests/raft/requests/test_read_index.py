@@ -1,7 +1,5 @@
 """Tests of how a leader confirms reads: by heartbeat rounds, or by a lease."""
 
-from __future__ import annotations
-
 from raft.core.consensus import RaftCore
 from raft.core.messages import AppendReply
 from raft.requests.read_index import Lease

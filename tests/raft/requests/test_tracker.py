@@ -1,7 +1,5 @@
 """The request tracker on a leader: which writes are acknowledged before they are applied."""
 
-from __future__ import annotations
-
 from collections import deque
 from functools import partial
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Disk operations on file systems that lack some features."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -1,7 +1,5 @@
 """Tests of how a node detects and logs that its disk is full, slow or stuck."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import sys

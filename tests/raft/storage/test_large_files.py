@@ -1,7 +1,5 @@
 """Large files are written and freed in steps, and never truncated under a reader."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

@@ -1,7 +1,5 @@
 """Tests of reading the members' archived log segments as one log."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the write-ahead log on real files: what it stores, reads back and syncs."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

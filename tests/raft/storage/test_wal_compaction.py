@@ -1,7 +1,5 @@
 """Compaction of the durable log: dropping its front, or resetting it after a snapshot install."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

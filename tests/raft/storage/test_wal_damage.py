@@ -1,7 +1,5 @@
 """Tests of log recovery after a crash or disk damage: what it truncates, and what it refuses."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 from typing import cast

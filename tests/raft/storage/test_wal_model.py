@@ -1,7 +1,5 @@
 """A model-based test: after any operations, the write-ahead log must equal a plain list."""
 
-from __future__ import annotations
-
 import tempfile
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Creates a test CA, and a certificate for localhost that this CA has signed."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from pathlib import Path
 

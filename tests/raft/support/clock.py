@@ -1,7 +1,5 @@
 """A node's clock that moves only when the test says so."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@
 change to the elections: the same seeds give the same delays.
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """A hypothesis profile and a fixture that any ``conftest.py`` may import."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 Commands are space-separated words: ``SET key value``, ``DEL key`` or ``INCR key``.
 """
 
-from __future__ import annotations
-
 import ast
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Helpers that write small log files, damage them, and simulate disk failures."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -1,7 +1,5 @@
 """Simulates a process that has run out of file descriptors."""
 
-from __future__ import annotations
-
 import resource
 from collections.abc import Iterator
 from contextlib import contextmanager

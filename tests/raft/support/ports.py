@@ -1,7 +1,5 @@
 """Finds free ports for the nodes of a test."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 from collections import deque

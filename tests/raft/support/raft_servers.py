@@ -4,8 +4,6 @@ They use no threads, sockets or clocks, and only the random generator that a tes
 tests, the scenarios and the simulated cluster share them.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Sequence
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Unpacks released versions from the git history, for compatibility tests."""
 
-from __future__ import annotations
-
 import compileall
 import io
 import shutil

@@ -1,7 +1,5 @@
 """The path of the directory that contains ``raft/`` and ``tests/``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

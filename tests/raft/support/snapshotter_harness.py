@@ -1,7 +1,5 @@
 """A snapshotter in isolation, with a fake node that only records calls."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from contextlib import closing

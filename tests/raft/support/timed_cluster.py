@@ -4,8 +4,6 @@ There are no threads, sockets or real clocks. Server a is the leader at the star
 faults by changing the public fields of ``TimedCluster``.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterable
 from dataclasses import replace

@@ -7,13 +7,11 @@
 derive from ``BaseTrio`` and ``BaseServer``.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from raft.core.config import NodeConfig
 from raft.core.entries import Entry, EntryKind, HardState
@@ -32,9 +30,6 @@ from raft.util.clock import REAL_CLOCK
 from tests.raft.support.keys import KeysMachine, command
 from tests.raft.support.ports import find_free_ports
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
-
-S = TypeVar("S", bound="BaseServer")
-T = TypeVar("T", bound="BaseTrio[Any]")
 
 # The election timeout spans at least four heartbeats, so that a busy machine causes no election.
 QUICK = NodeConfig(0.2, 0.8, 1.2)
@@ -161,7 +156,7 @@ class BaseServer(ABC):
         return self.node.status()
 
 
-class BaseTrio(Generic[S]):
+class BaseTrio[S: "BaseServer"]:
     """An in-process cluster of voters, three by default."""
 
     server_type: type[S]
@@ -286,7 +281,7 @@ class Trio(BaseTrio[Server]):
 
 
 @contextmanager
-def making(trio_type: type[T], directory: Path) -> Iterator[Callable[..., T]]:
+def making[T: "BaseTrio[Any]"](trio_type: type[T], directory: Path) -> Iterator[Callable[..., T]]:
     """Yield a factory for running clusters. On exit, stop them and check for fatal errors.
 
     The first node is made the leader. With ``elected=False`` it is isolated instead, so that the

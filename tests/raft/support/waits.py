@@ -1,22 +1,18 @@
 """Helpers that wait for a condition, with a deadline that only a failing test reaches."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Final, TypeVar
+from typing import Final
 
 from raft.core.errors import RaftError
-
-T = TypeVar("T")
 
 # How long a test waits before it fails. A test that passes never waits that long.
 WAIT_TIMEOUT_S: Final = 120.0
 
 
-def eventually(
+def eventually[T](
     condition: Callable[[], T | None],
     what: str,
     within_s: float = WAIT_TIMEOUT_S,
@@ -36,7 +32,7 @@ def eventually(
         time.sleep(min(max(0.01, waited_s / 20), 0.05))
 
 
-def in_thread(call: Callable[[], T]) -> Future[T]:
+def in_thread[T](call: Callable[[], T]) -> Future[T]:
     """Run ``call`` in a new thread, and return a future for its result."""
     with_result: Future[T] = Future()
 

@@ -1,7 +1,5 @@
 """The event loop: no wake-up is lost, and no callback runs after ``unregister``."""
 
-from __future__ import annotations
-
 import logging
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Tests of the peer wire format: messages survive a round trip, and corrupt frames are rejected."""
 
-from __future__ import annotations
-
 import contextlib
 import struct
 import tracemalloc

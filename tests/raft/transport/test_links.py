@@ -1,7 +1,5 @@
 """Links and listeners over loopback, with good, bad, silent and dying peers."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -1,7 +1,5 @@
 """Tests of the pacer, which limits the calls in each event loop iteration and defers the rest."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of peer authentication with a shared secret."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator, Sequence

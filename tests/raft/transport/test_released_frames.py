@@ -1,7 +1,5 @@
 """Tests that the releases beside which a node serves read its frames, and write the same bytes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from typing import Final, get_args

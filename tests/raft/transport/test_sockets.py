@@ -1,7 +1,5 @@
 """Tests of the helpers that listen, connect and send on sockets."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -3,8 +3,6 @@
 The tests make ``Thread.start`` fail as the operating system would, but only for chosen names.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import struct

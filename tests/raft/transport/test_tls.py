@@ -1,7 +1,5 @@
 """Tests that a ``TlsSocket`` behaves like a plain socket, and of loading certificates."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

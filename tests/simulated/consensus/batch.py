@@ -6,8 +6,6 @@ It prints how often each event happened, which code of the Raft core was never r
 command that replays each failure. Coverage is measured only for the first seeds, as it is slow.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import os

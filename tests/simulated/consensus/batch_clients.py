@@ -9,8 +9,6 @@ The servers' side imitates ``kvstore/node/execution/resume.py``. The checks for 
 The servers have different budgets for cached replies, which must not affect their state hashes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial

@@ -9,8 +9,6 @@ only reads, idempotent writes, and writes with a session's serial number. The ch
 - In the end each client has its answers, whichever server it asked first.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -5,8 +5,6 @@ because the servers use the median. Cluster time must never run ahead of the tru
 leader may set it back by no more than the delay of a clock report.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import TYPE_CHECKING, Final
 

@@ -23,8 +23,6 @@ step of a server. A crash keeps a random part of the unsynced data. Every fourth
     torn_writes.py      what a power cut leaves of a write
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import random

@@ -4,8 +4,6 @@ Each seed leaves out some kinds of fault and has others more often, because a fa
 present can hide what another would show (Groce and others, "Swarm testing", 2012).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

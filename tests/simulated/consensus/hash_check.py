@@ -4,8 +4,6 @@ All states are really equal, so a fault makes a server report a wrong hash. Whil
 the right hash, no healthy server may be halted, whatever messages are lost, late or duplicated.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raft.core.membership import MemberId

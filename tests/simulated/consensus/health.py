@@ -4,8 +4,6 @@ A simulated election timeout is 10 ticks instead of 500, so the detector's times
 ``tests/raft/core/test_early_failover.py`` tests the real times. Pings do not count as steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING

@@ -7,8 +7,6 @@
    answers. Then the fixed scenarios at the end of ``History.run`` follow.
 """
 
-from __future__ import annotations
-
 import operator
 from collections import Counter
 from collections.abc import Callable

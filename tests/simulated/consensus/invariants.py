@@ -21,8 +21,6 @@ Further invariants:
   A revision is the same on all servers, and is never reused, even in a restored cluster.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 An acknowledged command must be in the log, a refused one must not, and a key must expire on time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

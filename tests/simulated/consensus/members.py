@@ -4,8 +4,6 @@ A disk is lost only if the other servers can go on without it. The other changes
 any time, and the cluster must refuse the unsafe ones.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable
 from functools import partial

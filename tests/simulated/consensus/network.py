@@ -3,8 +3,6 @@
 Partitions may overlap. Each ends after some time, or a few of them would stop all progress.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from raft.core.membership import MemberId

@@ -4,8 +4,6 @@ Each write holds its sequence number on its connection. The log must have a conn
 order and at most once, with all that were acknowledged and none that were refused.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from kvstore.protocol.replies import Argv

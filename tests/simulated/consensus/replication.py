@@ -5,8 +5,6 @@ checks that it never delays a commit for which a follower waits. The policy's ti
 ``tests/raft/core/test_replication_policy.py`` tests the real ones.
 """
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING, NamedTuple
 

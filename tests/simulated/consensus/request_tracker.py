@@ -4,8 +4,6 @@ A client may send a write to any server, which forwards it to the leader. Withou
 the servers ensure that the write is executed once, although messages are lost, late and duplicated.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from types import SimpleNamespace

@@ -3,8 +3,6 @@
 A refused request was certainly not executed. A request without an answer may have been.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -382,5 +380,5 @@ class Service:
                 core.propose(payloads)
                 for payload in payloads:
                     self._counts[f"proposed: {decode_payload(payload)[1][0][1][0].decode()}"] += 1
-            except (NoLeaderError, BusyError):
+            except NoLeaderError, BusyError:
                 self._counts["cron put off"] += 1

@@ -7,8 +7,6 @@
 ``history.py`` describes the phases of a run. ``invariants.py`` and ``clients.py`` list the checks.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections import Counter

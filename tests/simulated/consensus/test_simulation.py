@@ -4,8 +4,6 @@ A failure names its seed, and the command that prints its trace. The mutants in
 ``tests/project/mutants/table.py`` show that the simulation notices bugs.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import multiprocessing
 import os

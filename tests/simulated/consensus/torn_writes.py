@@ -5,8 +5,6 @@ the log's real reader, as after a crash. ``tests/cluster/crash_points/power_loss
 to real nodes.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import tempfile

@@ -1,7 +1,5 @@
 """Formats log entries and messages as readable lines of a trace."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from kvstore.store.state.entry_payload import Write, decode_payload

@@ -1,7 +1,5 @@
 """Snapshot transfers from one simulated server to another, in chunks."""
 
-from __future__ import annotations
-
 import struct
 import zlib
 

@@ -5,8 +5,6 @@ modules that depend on that level, so it has the current source's bugs. The next
 more command. The version before only has a lower level.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from functools import cache

@@ -3,8 +3,6 @@
 Time is counted in ticks. All future events wait in one queue, and running one event is one *step*.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import Counter

@@ -4,8 +4,6 @@ Work, packets, syncs and the start of a thread or a process are instant. So a cl
 later than INSTANT_S has waited for a timer, such as the heartbeat that carries a commit index.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

@@ -4,8 +4,6 @@
 result.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import ExitStack, closing

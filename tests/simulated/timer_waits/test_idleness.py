@@ -1,7 +1,5 @@
 """An idle node slows down its periodic work, but still reacts in time."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from unittest.mock import patch

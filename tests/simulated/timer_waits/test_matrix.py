@@ -6,8 +6,6 @@ Each scenario of ``rows.py`` runs at each kind of node, in a simulation where on
     python -m pytest -n 0 -m "" tests/simulated/timer_waits
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial

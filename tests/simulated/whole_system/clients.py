@@ -1,7 +1,5 @@
 """Simulated redis-py clients, and the routes by which they reach the cluster."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from enum import Enum, StrEnum

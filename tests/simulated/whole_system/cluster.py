@@ -1,7 +1,5 @@
 """Runs nodes, ``kv-proxy`` and ``kv-cluster`` on simulated machines, by calling their ``main``."""
 
-from __future__ import annotations
-
 import errno
 import importlib
 import json

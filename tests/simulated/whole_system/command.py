@@ -1,7 +1,5 @@
 """Runs the simulator's command line for a test, as a user would."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib.util import find_spec

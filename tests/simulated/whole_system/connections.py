@@ -1,7 +1,5 @@
 """A minimal RESP client for the simulation. It shares no code with the product, and never retries."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Iterable, Sequence

@@ -6,8 +6,6 @@ contains the expected words. Without advice, the operator only rebuilds a remove
 the keys left over from the fault ``flood-of-data``.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

@@ -1,7 +1,5 @@
 """What has happened in a simulated run: its events, its log lines, and the checks that have failed."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

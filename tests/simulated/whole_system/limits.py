@@ -5,8 +5,6 @@ The times are copied from the manual instead of imported, so that a change of th
 the bound that checks it.
 """
 
-from __future__ import annotations
-
 from enum import Enum, Flag, auto
 
 # How long clients may wait for a new primary after each kind of failure.

@@ -1,7 +1,5 @@
 """The simulator's command line. It is parsed before the product is imported."""
 
-from __future__ import annotations
-
 import argparse
 import os
 

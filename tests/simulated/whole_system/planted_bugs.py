@@ -1,7 +1,5 @@
 """Bugs that the seeds run in CI must catch."""
 
-from __future__ import annotations
-
 from tests.project.mutants.table import Mutant
 
 PLANTED_BUGS = (

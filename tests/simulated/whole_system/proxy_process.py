@@ -1,7 +1,5 @@
 """A replacement for ``ProxyProcess`` in tests that run on the simulated kernel."""
 
-from __future__ import annotations
-
 import io
 import logging
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Counts how many of the product's functions the simulated runs have called."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Collection, Iterator
 

@@ -4,8 +4,6 @@ So every run begins in the same state. The parent has the simulated kernel insta
 therefore use the module ``posix`` for its real system calls.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import json
 import logging

@@ -9,8 +9,6 @@ Each workload and each fault is a numbered *part* with its own random generator.
 shrunk by leaving out some parts, without changing the others.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Collection

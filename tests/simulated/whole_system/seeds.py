@@ -1,7 +1,5 @@
 """Runs the seeds that the command line names, and shrinks and explains a failure."""
 
-from __future__ import annotations
-
 import argparse
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """What a seed picks before anything runs: the nodes, their settings and users, and the machines."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 from typing import Self

@@ -13,8 +13,6 @@ name a ``simulated_fixture`` of its module. ``KV_TEST_SEED`` picks the interleav
 ``KV_TEST_LOG=1`` with ``-n 0 -s`` prints all log lines.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 import inspect

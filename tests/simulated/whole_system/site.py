@@ -1,7 +1,5 @@
 """A simulated site: a cluster as a ``Setup`` describes it, and the machines of its applications."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import threading

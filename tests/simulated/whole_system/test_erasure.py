@@ -1,7 +1,5 @@
 """Deleted values leave every file of a data directory within a day. The wall clocks skip the hours."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ kernels it must yield the values in its ``@sees`` decorator. On Linux, observati
 packets or fill a disk run in a child process with its own namespaces.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import errno

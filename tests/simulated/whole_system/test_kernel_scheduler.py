@@ -1,7 +1,5 @@
 """Tests what only the simulated kernel has: CPU time, kills, freezes, seeds, and lock checks."""
 
-from __future__ import annotations
-
 import re
 import socket
 import sys

@@ -1,7 +1,5 @@
 """The simulator's general checks catch planted bugs in ordering and failure handling."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

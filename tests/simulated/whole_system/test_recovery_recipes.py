@@ -5,8 +5,6 @@ As in the guide, each machine keeps its usual flags and its password or ACL file
 nodes must tolerate a failure, have the expected keys, and accept the same logins as before.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The simulator's seeds pass, replay exactly, catch planted bugs, and reach most of the product."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -4,8 +4,6 @@ An error, a closed connection or a long wait fails the run unless an ``Excuse`` 
 cites one documented limit, and allows certain harms to certain clients for a certain time.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The password or ACL file of a simulated cluster, and the operator's edits to it."""
 
-from __future__ import annotations
-
 from itertools import count
 from random import Random
 

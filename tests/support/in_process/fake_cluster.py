@@ -8,8 +8,6 @@ The nodes know just enough of ``ONCE`` to recognize a write that is sent again. 
 serves, as with ``--secondaries refuse``.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

@@ -7,8 +7,6 @@ Rule 1: no election happens by itself, however slow the machine is. ``settle`` l
 Rule 2: a partition delays messages, as TCP does. The links stay up.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import socket
@@ -19,7 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from unittest.mock import patch
 
 import kv_store_server
@@ -37,8 +35,6 @@ from raft.transport import links
 from raft.transport.listener import PeerHandler, PeerListener
 from tests.raft.support.ports import find_free_ports
 from tests.support.processes.cluster import ANSWER_S, RespConnection, eventually
-
-T = TypeVar("T")
 
 NODES_MAX: Final = 4
 ELECTION_S: Final = 0.5  # how long ``settle`` waits for an election before it forces another
@@ -74,7 +70,7 @@ class Client(RespConnection):
         """Return the next reply or push message. Fail if the node stays silent."""
         try:
             return next(self._replies)
-        except (StopIteration, ConnectionError):
+        except StopIteration, ConnectionError:
             return ClosedError("the node has closed the connection")
         except TimeoutError:
             raise AssertionError("neither a message nor an error has come") from None
@@ -343,7 +339,7 @@ class LocalCluster:
             and status["applied_index"] >= leader.raft.disk.last_index
         )
 
-    def eventually(self, condition: Callable[[], T | None], what: str) -> T:
+    def eventually[T](self, condition: Callable[[], T | None], what: str) -> T:
         """Wait for ``condition``. A failure shows the status of each node."""
 
         def describe() -> str:

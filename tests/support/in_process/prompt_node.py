@@ -1,7 +1,5 @@
 """An in-process server whose Raft node commits at once, for tests of what clients see."""
 
-from __future__ import annotations
-
 import select
 import socket
 import threading

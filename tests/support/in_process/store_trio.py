@@ -1,7 +1,5 @@
 """Nodes in one process, as in ``tests/raft/support/trio.py``, with the store as their state machine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kvstore.node.persistence.state_db import StateDb

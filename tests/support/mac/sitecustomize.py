@@ -7,8 +7,6 @@ macOS ("Availability" in Python's documentation), and makes system calls behave 
 (see macOS' headers, and bsd/ in xnu). docs/TESTING_GUIDE.md lists what it can't imitate.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

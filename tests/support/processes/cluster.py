@@ -8,8 +8,6 @@ Nodes are started and killed through ``kvstore/manager/manager.py``, which has i
 ``test_replication.py`` and ``tests/kvstore/node/connections/test_server.py``.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -23,7 +21,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 import psutil
 
@@ -39,7 +37,6 @@ from tests.raft.support.waits import WAIT_TIMEOUT_S as WAIT_TIMEOUT_S
 from tests.raft.support.waits import eventually as eventually
 from tests.support.processes.node_forks import spawn_node
 
-T = TypeVar("T")
 # A parsed JSON reply of the plain-text protocol.
 Answer = dict[str, Any]
 
@@ -64,7 +61,7 @@ def _is_suspended(pid: int) -> bool:
     """Return whether all threads of a process have stopped, which can lag behind SIGSTOP."""
     try:
         stats = [file.read_text() for file in Path(f"/proc/{pid}/task").glob("*/stat")]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False  # a thread has just ended
     return all(stat.rpartition(")")[2].split()[0] == "T" for stat in stats)
 
@@ -391,7 +388,7 @@ class Cluster:
         assert len(set(hashes.values())) == 1, f"equal index, but different states: {hashes}"
         return statuses[0]
 
-    def eventually(
+    def eventually[T](
         self, condition: Callable[[], T | None], what: str, within_s: float = WAIT_TIMEOUT_S
     ) -> T:
         """Wait for ``condition``. A failure shows the last lines of the nodes' logs."""

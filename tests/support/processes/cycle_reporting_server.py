@@ -4,8 +4,6 @@ On ``SIGNAL`` it collects the cycles and prints ``PREFIX`` followed by a JSON ob
 total size of the strings that they held and the number of objects of each type.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import runpy

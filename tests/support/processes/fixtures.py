@@ -1,7 +1,5 @@
 """Fixtures with three real nodes, for ``tests/kvstore`` and ``tests/cluster``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

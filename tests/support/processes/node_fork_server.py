@@ -6,8 +6,6 @@ Each line of the input is a request, as JSON. ``["fork", command, environ, direc
 answered with a pid, and ``["poll", pid]`` with an exit status or null. An empty line ends it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import json

@@ -9,8 +9,6 @@ Rule 3: a fork has a node's command line, by which the manager recognizes it.
 The fork server is ``node_fork_server.py``.
 """
 
-from __future__ import annotations
-
 import atexit
 import json
 import os

@@ -1,7 +1,5 @@
 """Unpacks the servers of earlier releases."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

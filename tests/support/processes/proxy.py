@@ -1,7 +1,5 @@
 """``ProxyProcess``: a real ``kv-proxy`` in front of some nodes."""
 
-from __future__ import annotations
-
 import http.client
 import signal
 import socket

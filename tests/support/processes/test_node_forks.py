@@ -1,7 +1,5 @@
 """A forked node behaves like a node that was started as a new process."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """``manage.py kv_worker``: runs tasks, one at a time."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -1,7 +1,5 @@
 """``BlockedClient``: one blocking command, from its arrival to its result."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore.errors import KVError

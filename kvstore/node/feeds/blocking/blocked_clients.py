@@ -35,8 +35,6 @@ All of this runs on the event loop (``raft-loop``). Other threads only queue cal
 ``_inbox``. ``blocked_states.py`` has a client's states.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

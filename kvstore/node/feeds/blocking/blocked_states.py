@@ -12,8 +12,6 @@ completed.
 behind them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import IntEnum, auto
 from typing import Final

@@ -5,8 +5,6 @@ separate write in the Raft log. A read between the push and the pop would see th
 at this node wait until the pop is applied.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property, partial

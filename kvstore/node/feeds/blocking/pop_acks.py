@@ -40,8 +40,6 @@ ACK`` is sent, the element is requeued too (``UNACK``). If the application's cal
 after that reply, the client library sends ``ONCE NACK``.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import math
@@ -50,7 +48,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from queue import SimpleQueue
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.node.persistence.state_machine import StoreMachine
 from kvstore.protocol.batch_tag import BatchTag
@@ -72,7 +70,6 @@ from raft.util.clock import RealDeadline
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 # A callback that gets a proposal's error, or None once the proposal is applied.
 OnOutcome = Callable[[RaftError | None], None]
 
@@ -512,5 +509,5 @@ class PopAcks:
         return bool(self._known) or self._owner in map(delivery_owner, names)
 
 
-def _drain_queue(queue: deque[T]) -> list[T]:
+def _drain_queue[T](queue: deque[T]) -> list[T]:
     return [queue.popleft() for _ in range(len(queue))]

@@ -3,12 +3,10 @@
 No locks, clocks or sockets. ``kvstore/node/feeds/blocking/blocked_clients.py`` drives it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv, without_traceback
@@ -25,13 +23,10 @@ from kvstore.store.data.engine.databases import Databases
 from kvstore.store.data.engine.keyspace import Keyspace
 from kvstore.store.data.engine.value_types import STREAM
 
-W = TypeVar("W")
-K = TypeVar("K")
-
 _PUSHED_END: Final = {"LPUSH": b"LEFT", "RPUSH": b"RIGHT"}
 
 
-class WaitQueues(Generic[W]):
+class WaitQueues[W]:
     """One database's FIFO queues of blocked clients, each client with its pending command."""
 
     def __init__(
@@ -151,7 +146,7 @@ class WaitQueues(Generic[W]):
         self._reservation_counts[key] += 1
 
 
-def _decrement(counts: Counter[K], key: K) -> None:
+def _decrement[K](counts: Counter[K], key: K) -> None:
     counts[key] -= 1
     if not counts[key]:
         del counts[key]
@@ -160,7 +155,7 @@ def _decrement(counts: Counter[K], key: K) -> None:
 class PipelineSplitter:
     """Decides where to split a pipeline, so that blocked clients can pop what it has pushed."""
 
-    def __init__(self, queues: WaitQueues[W]) -> None:
+    def __init__[W](self, queues: WaitQueues[W]) -> None:
         self._queues = queues
         # The keys that the pipeline may have pushed to so far, each with the command's name. Only
         # keys with blocked clients are listed.
@@ -216,7 +211,7 @@ class PipelineSplitter:
         return end is None or self._queues.ends[key, end] > 0
 
 
-def clients_to_serve(
+def clients_to_serve[W](
     queues: Mapping[int, WaitQueues[W]],
     databases: Databases[Keyspace],
     ready_keys: Iterable[tuple[int, bytes]],

@@ -19,8 +19,6 @@ needed because all replicas get the same bytes, and an unknown command would abo
 MULTI. ``replica_server.py`` stops serving such a replica while any field has an expiry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, groupby
 from operator import itemgetter

@@ -8,8 +8,6 @@ Rule: a client that wants only the file, as a backup, gets a snapshot that was s
 request. So the file contains every write that was acknowledged before the request.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

@@ -10,8 +10,6 @@ on. A node with replicas regularly proposes a log entry that adds a heartbeat to
 long time without any heartbeat, the primary turns the stream off.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import secrets

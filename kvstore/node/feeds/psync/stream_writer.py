@@ -8,8 +8,6 @@ all of them or none.
 Called by the apply thread, which holds the store lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

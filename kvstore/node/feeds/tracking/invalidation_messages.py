@@ -3,8 +3,6 @@
 No I/O. ``kvstore/node/feeds/tracking/tracker.py`` decides when they are sent.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby

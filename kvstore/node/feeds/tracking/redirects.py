@@ -11,8 +11,6 @@ their caches, as they do whenever that connection is lost.
 Rule 3: the tracking clients' node tells them that the redirect is broken.
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections import defaultdict, deque

@@ -12,8 +12,6 @@ With these rules, it does not matter whether a read runs directly on the store, 
 in a script. ``kvstore/node/feeds/tracking/tracking_table.py`` maps keys to clients.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 from itertools import islice

@@ -7,8 +7,6 @@ in Redis, keys of the same name in different databases count as one.
 No I/O. ``kvstore/node/feeds/tracking/tracker.py`` sends the invalidations.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from itertools import islice

@@ -4,8 +4,6 @@ All these files are sent as one document. Separate requests would each need a lo
 and during an upgrade they could mix the files of two releases.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

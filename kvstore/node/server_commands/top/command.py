@@ -3,8 +3,6 @@
 The handler follows the conventions of ``kvstore/node/server_commands/server_commands.py``.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections import Counter, defaultdict

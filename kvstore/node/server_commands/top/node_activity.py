@@ -7,15 +7,13 @@ The cost depends on the number of requests that were sampled in the last minute 
 and on the number of active or blocked clients. The store lock is not taken.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from operator import attrgetter, itemgetter
-from typing import Final, NamedTuple, NotRequired, TypedDict, TypeVar, cast
+from typing import Final, NamedTuple, NotRequired, TypedDict, cast
 
 from kvstore.health.top_report import NodeSummary, Writes
 from kvstore.node.client_state.client import Client
@@ -40,8 +38,6 @@ SLOW_ENTRIES_MAX: Final = 10
 # A key or client must occur in this many sampled requests to be reported. One that was sampled just
 # once or twice by chance would get far too high an estimate.
 SAMPLES_MIN: Final = 3
-
-_Item = TypeVar("_Item")
 
 
 class Summary(TypedDict):
@@ -159,14 +155,14 @@ def mean_writes(count: int, totals_ms: Iterable[float]) -> Writes | None:
     return Writes(count=count, queue_ms=queue, disk_ms=disk, majority_ms=majority, apply_ms=apply)
 
 
-def _heaviest(weighted: Iterable[tuple[_Item, int]]) -> list[tuple[_Item, int]]:
+def _heaviest[ItemT](weighted: Iterable[tuple[ItemT, int]]) -> list[tuple[ItemT, int]]:
     """Return the most frequent items, each with its estimated number of requests.
 
     ``weighted`` has one (item, weight) pair per sample, where the weight is the number of requests
     that the sample stands for. An item with fewer than SAMPLES_MIN samples is left out as
     unreliable, unless all its weights are 1, which makes its count exact.
     """
-    weights: defaultdict[_Item, list[int]] = defaultdict(list)
+    weights: defaultdict[ItemT, list[int]] = defaultdict(list)
     for item, weight in weighted:
         weights[item].append(weight)
     totals = (

@@ -4,8 +4,6 @@ Rule: TOP shows no more than the user could find out with the usual commands, an
 user may not read. Hidden parts are left out rather than refused, so nothing is recorded in ACL LOG.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

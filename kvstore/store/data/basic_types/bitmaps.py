@@ -1,7 +1,5 @@
 """Bitmap commands. Bit 0 is the highest bit of the first byte."""
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence

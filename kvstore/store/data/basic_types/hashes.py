@@ -1,7 +1,5 @@
 """Hash commands."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from decimal import Decimal
 from typing import Final, NamedTuple

@@ -14,8 +14,6 @@ The same registers can have several sparse encodings. This module edits them as 
 both produce the same bytes, except in rare cases when many registers change at once.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from binascii import a2b_base64, b2a_base64

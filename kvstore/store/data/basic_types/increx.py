@@ -1,7 +1,5 @@
 """INCREX: increments a number within bounds, and sets its expiry."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ integer, so computing a row takes only a few additions. Source: H. Hyyrö, "Bit-
 computation revisited", 2004.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ The functions of the blocking commands never wait. As within MULTI in Redis, the
 there is no element. The waiting is done by ``kvstore/node/feeds/blocking/blocked_clients.py``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Set commands. A set is stored as a ``BlockMap`` whose values are empty."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence, Sized
 from functools import reduce

@@ -3,8 +3,6 @@
 Replies and errors are those of Redis 7.
 """
 
-from __future__ import annotations
-
 import decimal
 from collections.abc import Set
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ It follows the xxHash specification, which has a separate algorithm for each ran
 The tests compare each of them with Redis 8.8.
 """
 
-from __future__ import annotations
-
 from operator import mul
 from struct import unpack, unpack_from
 from typing import Final

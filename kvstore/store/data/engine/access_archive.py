@@ -11,8 +11,6 @@ A slot does not have the whole fingerprint. So a change of ``--max-memory`` can 
 the table, where a key's old slot tells its new one.
 """
 
-from __future__ import annotations
-
 import mmap
 from collections.abc import Mapping
 from itertools import compress

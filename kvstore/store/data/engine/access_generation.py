@@ -10,8 +10,6 @@ over several dicts, the *shards*.
 Any thread may call any method, without a lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain, islice

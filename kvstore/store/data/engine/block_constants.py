@@ -10,8 +10,6 @@ clusters below that level. ``tests/compatibility/releases`` checks this by repla
 the resulting hash.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 # ---- Strings

@@ -8,8 +8,6 @@ the middle gets a number between those of its neighbours, with more digits if ne
 number gets too long, all blocks are renumbered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Final

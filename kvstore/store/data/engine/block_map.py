@@ -14,8 +14,6 @@ For an inline map, that is the order of insertion. The methods that take ranks o
 names by their bytes.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache

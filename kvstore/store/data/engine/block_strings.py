@@ -4,8 +4,6 @@ A string of more than 64 KB is split into blocks, here called *chunks*. A comman
 or SETBIT then touches only the chunks of its range.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -17,8 +17,6 @@ block, where it survives a restart.
 of a block. The caller holds the store lock.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import struct
@@ -28,7 +26,7 @@ from functools import partial
 from itertools import accumulate, chain, groupby, islice, starmap
 from math import inf
 from operator import indexOf, itemgetter
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from zlib import crc32
 
 from kvstore.protocol.replies import ChunkedList, Reply
@@ -46,8 +44,6 @@ from kvstore.store.data.engine.paged_list import (
 )
 from kvstore.store.data.table.lazy_free import LazyFree, release
 from kvstore.store.data.table.moved_objects import Originals, in_arenas, move_bytes, move_int
-
-_T = TypeVar("_T")
 
 # The first byte of a stored value tells whether it is a pointer to a collection's blocks, a pointer
 # to a string's blocks, or a small collection that holds its elements itself.
@@ -496,14 +492,14 @@ class Blocks:
         for start in range(0, count, self.reply_chunk_max):
             yield start, min(start + self.reply_chunk_max, count)
 
-    def sort_items(
+    def sort_items[T](
         self,
-        items: Iterable[_T],
-        key: Callable[[_T], Any],
+        items: Iterable[T],
+        key: Callable[[T], Any],
         *,
         is_reversed: bool = False,
         limit: int | None = None,
-    ) -> list[_T]:
+    ) -> list[T]:
         """Return the items in sorted order, or only the first ``limit`` of them.
 
         A long read runs on a snapshot, so that other threads can go on. But one ``sorted`` call

@@ -10,14 +10,12 @@ nodes must agree on them. Like those of ``kvstore/store/data/engine/block_consta
 only with a new cluster level.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, pairwise, repeat
 from operator import itemgetter
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.store.data.engine.block_constants import BLOCK_BYTES_MAX, MAP_FILL_FACTOR
 from kvstore.store.data.engine.block_map import BlockMap, MapSlice, Pair
@@ -27,8 +25,6 @@ from kvstore.store.data.engine.keyspace import Keyspace
 from kvstore.store.data.engine.memory_constants import BLOCK_OVERHEAD_BYTES, READ_ELEMENT_BYTES
 from kvstore.store.data.engine.memory_guard import read_bytes
 from kvstore.version import BULK_LOAD_LEVEL
-
-_T = TypeVar("_T")
 
 # A bulk load works on batches of elements that take about this much memory as Python objects.
 DECODED_BYTES_MAX: Final = 1 << 20
@@ -52,9 +48,9 @@ def is_large(keys: Keyspace, count: int, size_bytes: int) -> bool:
     return is_known and read_bytes(count, size_bytes) > DECODED_BYTES_MAX
 
 
-def slices(items: Iterable[_T], size_of: Callable[[_T], int]) -> Iterator[list[_T]]:
+def slices[T](items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
     """Split items into lists that each take about DECODED_BYTES_MAX of memory."""
-    part: list[_T] = []
+    part: list[T] = []
     left_bytes, element_bytes = DECODED_BYTES_MAX, READ_ELEMENT_BYTES
     for item in items:
         part.append(item)
@@ -65,9 +61,9 @@ def slices(items: Iterable[_T], size_of: Callable[[_T], int]) -> Iterator[list[_
         yield part
 
 
-def split_if_large(
-    keys: Keyspace, items: Iterable[_T], size_of: Callable[[_T], int]
-) -> list[_T] | Iterator[list[_T]]:
+def split_if_large[T](
+    keys: Keyspace, items: Iterable[T], size_of: Callable[[T], int]
+) -> list[T] | Iterator[list[T]]:
     """Return the items as one list if they are few, or else as an iterator of batches.
 
     All nodes must build a result in the same way. A log below level 10 was applied without batches,

@@ -6,15 +6,13 @@ element, and ``bytes.split`` parses a block, at the speed of C. Escaping preserv
 names.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, repeat
 from itertools import count as numbers_from
 from operator import add
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.store.data.engine.block_constants import (
     BLOCK_BYTES_MAX,
@@ -25,8 +23,6 @@ from kvstore.store.data.engine.block_constants import (
     MERGED_BYTES_MAX,
 )
 from kvstore.store.data.engine.blocks import ELEMENT_MARK, BlockDirectory, Blocks, boundary
-
-_T = TypeVar("_T")
 
 _ELEMENT: Final = ELEMENT_MARK[0]
 # The first byte of an escape sequence. It is an int because ``in`` finds an int in ``bytes`` ten
@@ -174,25 +170,25 @@ class BlockCollection:
             return self.part
         return self._blocks.read(self._directory, at)
 
-    def _read(
-        self, start: int, stop: int, elements_of: Callable[[bytes], Sequence[_T]]
-    ) -> list[_T]:
+    def _read[T](
+        self, start: int, stop: int, elements_of: Callable[[bytes], Sequence[T]]
+    ) -> list[T]:
         """Return the elements with indexes in [start, stop). ``elements_of`` decodes one block."""
         start, stop = max(start, 0), min(stop, len(self))
         if start >= stop:
             return []
         self._blocks.charge_read(stop - start)
         at, index = self._find(start)
-        found: list[_T] = []
+        found: list[T] = []
         count = index + stop - start
         while len(found) < count:
             found += elements_of(self._block(at))
             at += 1
         return found[index:count]
 
-    def _read_blocks(
-        self, start: int, stop: int, elements_of: Callable[[bytes], Sequence[_T]]
-    ) -> Iterator[Sequence[_T]]:
+    def _read_blocks[T](
+        self, start: int, stop: int, elements_of: Callable[[bytes], Sequence[T]]
+    ) -> Iterator[Sequence[T]]:
         """Yield the elements in [start, stop), one list per block. The indexes must be in range."""
         at, index = self._find(start)
         while start < stop:

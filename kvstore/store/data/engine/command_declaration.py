@@ -38,12 +38,10 @@ raises becomes the reply, and must be the same on every node.
 describes the first command, and each other command has a line such as ``HMSET: The same as HSET``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar, TypeVarTuple, cast, overload
+from typing import Any, Final, Protocol, cast, overload
 
 from kvstore.protocol.arguments import parse_block_timeout_ms, parse_canonical_int
 from kvstore.protocol.command import Command, options_of
@@ -56,29 +54,26 @@ from kvstore.store.data.engine.keyspace import Keyspace
 CommandFunction = Callable[[Keyspace, Argv], Reply]
 ArgumentParser = Callable[[Argv], object]
 
-_F = TypeVar("_F", bound=Callable[..., Reply])
-_R = TypeVar("_R", bound=Reply)
-_T = TypeVar("_T")
-_Args = TypeVarTuple("_Args")
 
-
-class _ParsedDecorator(Protocol[_T]):
+class _ParsedDecorator[T](Protocol):
     """The decorator for a command with a parser, whose result is the function's last argument."""
 
-    def __call__(
-        self, function: Callable[[Keyspace, *_Args, _T], _R], /
-    ) -> Callable[[Keyspace, *_Args, _T], _R]: ...
+    def __call__[*Args, R: Reply](
+        self, function: Callable[[Keyspace, *Args, T], R], /
+    ) -> Callable[[Keyspace, *Args, T], R]: ...
 
 
 class _DeclareMethod(Protocol):
     """The signature of ``CommandGroup.read`` and ``write``. ``spec_args`` go to ``CommandSpec``."""
 
     @overload
-    def __call__(
-        self, usage: str, notes: str, parse: Callable[[Argv], _T], **spec_args: Any
-    ) -> _ParsedDecorator[_T]: ...
+    def __call__[T](
+        self, usage: str, notes: str, parse: Callable[[Argv], T], **spec_args: Any
+    ) -> _ParsedDecorator[T]: ...
     @overload
-    def __call__(self, usage: str, notes: str, **spec_args: Any) -> Callable[[_F], _F]: ...
+    def __call__[F: Callable[..., Reply]](
+        self, usage: str, notes: str, **spec_args: Any
+    ) -> Callable[[F], F]: ...
 
 
 class CommandGroup:
@@ -91,18 +86,18 @@ class CommandGroup:
         # The most recently declared function, and the index in ``declared`` of its first command.
         self._last: tuple[object, int] = None, 0
 
-    def _declare(
+    def _declare[F: Callable[..., Reply]](
         self,
         kind: str,
         usage: str,
         notes: str,
         parse: ArgumentParser | None = None,
         **spec_args: Any,
-    ) -> Callable[[_F], _F]:
+    ) -> Callable[[F], F]:
         before, _, key_flags = notes.partition(": ")
         since, _, flags = before.partition(" ")
 
-        def declare(function: _F) -> _F:
+        def declare(function: F) -> F:
             summary = _help_summary(usage, function.__doc__ or "")
             spec = CommandSpec(
                 **{**_parse_usage(usage, parse), **spec_args},
@@ -246,13 +241,13 @@ def _parameter_positions(
         if name == "argv":
             positions.append(slice(None))
         elif name in tokens:
-            if types.get(name, "bytes") not in (bytes, "bytes"):
+            if types.get(name, bytes) is not bytes:
                 raise TypeError(
                     f"'{name}' of '{spec.usage}' is bytes: anything else needs a parser"
                 )
             at = tokens.index(name)
             positions.append(at)
-        elif name == names[-1] and spec.arity < 0 and types.get(name) not in (bytes, "bytes"):
+        elif name == names[-1] and spec.arity < 0 and types.get(name) is not bytes:
             positions.append(slice(at + 1, None))
         else:
             raise TypeError(

@@ -19,8 +19,6 @@ Rule 2: the log is saved and hashed, so all nodes must record the same creations
 The caller holds the store lock.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from collections.abc import Collection, Iterable

@@ -3,8 +3,6 @@
 Each is created on first use, so unused databases cost nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final, Generic, TypeVar
 from weakref import WeakMethod
@@ -38,7 +36,7 @@ def database_of(number: int) -> int | None:
     return number if number < DATABASES else number - 2
 
 
-class Databases(Generic[K]):
+class Databases(Generic[K]):  # noqa: UP046, because mypy does not infer the covariance
     """The databases of a store. Each is created when it is first looked up.
 
     Any thread may iterate over those that exist, in order. A lookup requires the store lock.

@@ -21,14 +21,12 @@ further changes need no accounting.
 The caller holds the store lock for all of this.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from enum import StrEnum
 from itertools import chain, filterfalse, islice
-from typing import Final, Generic, NamedTuple, TypeVar, cast
+from typing import Final, NamedTuple, cast
 from zlib import crc32
 
 from kvstore.store.data.engine.memory_constants import BLOCK_OVERHEAD_BYTES
@@ -60,9 +58,6 @@ class RowSlice(NamedTuple):
     # Which table of the state file the rows go to. Despite the field's name, this need not be a
     # database's number: see ``kvstore/store/data/engine/databases.py``.
     database: int = 0
-
-
-_K = TypeVar("_K", bound=bytes | int)
 
 
 # The process that runs scripts caches keys and pieces of large values. If more than this many
@@ -154,7 +149,7 @@ class ModifiedKeys:
         self.trimmed_ids = self.removed_members = ()
 
 
-class DirtyTracker(Generic[_K]):
+class DirtyTracker[K: bytes | int]:
     """Tracks what has changed since the last save began, so that the next save writes only that.
 
     There is one tracker for each table of the state file. A table's *rows* are keys, pieces of
@@ -169,7 +164,7 @@ class DirtyTracker(Generic[_K]):
         # The keys that have unsaved changes, in the order in which they first changed. A save is
         # twice as fast in this order, because data that was written together is adjacent in memory.
         # The dict's values are used only by ``TableFlush``, to mark the keys that it has processed.
-        self._keys: dict[_K, object] = {}
+        self._keys: dict[K, object] = {}
         # Set if all rows were deleted since the last save began, as by FLUSHDB. ``_keys`` then has
         # only the rows that changed afterwards.
         self._cleared = False
@@ -178,8 +173,8 @@ class DirtyTracker(Generic[_K]):
         self._replacement: KeyTable | None = None
         # The blocks that the next save must delete from disk, with one list of block keys per
         # deleted value. Block keys are never reused, so this can't delete newer data.
-        self._dropped: list[Sequence[_K]] = []
-        self._flush: TableFlush[_K] | None = None
+        self._dropped: list[Sequence[K]] = []
+        self._flush: TableFlush[K] | None = None
         # Set when a key is deleted or changed, whose old value the node must then erase from its
         # files. ``KeyValueStore.take_has_deleted`` resets it.
         self.has_deleted = False
@@ -195,8 +190,8 @@ class DirtyTracker(Generic[_K]):
         self.cached_rows: ScriptWorkerRowTracker | None = None
         # ``awaited`` has the keys that clients are blocked on. When such a key changes, it is added
         # to ``woken`` as (database, key). Both dicts belong to ``LocalKeyState``.
-        self.awaited: Mapping[_K, object] = {}
-        self.woken: dict[tuple[int, _K], None] = {}
+        self.awaited: Mapping[K, object] = {}
+        self.woken: dict[tuple[int, K], None] = {}
         # Collects the keys that the running command modifies, for features such as client-side
         # caching. None if no such feature is in use.
         self.modified: ModifiedKeys | None = None
@@ -210,7 +205,7 @@ class DirtyTracker(Generic[_K]):
         return len(self._keys) + len(self._dropped) + len(self._replacement or ())
 
     @property
-    def touched_keys(self) -> Collection[_K]:
+    def touched_keys(self) -> Collection[K]:
         """The keys that have changed since the last save began, or since ``clear``.
 
         The result omits the blocks of deleted large values, and the keys from a SWAPDB with a large
@@ -240,7 +235,7 @@ class DirtyTracker(Generic[_K]):
         self.clean_bytes -= memory_bytes
         self.names_bytes += names_bytes
 
-    def touch(self, key: _K) -> bool:
+    def touch(self, key: K) -> bool:
         """Mark a key as unsaved. Call this just before changing its data.
 
         Returns True for the key's first change since the last save began. The caller must then pass
@@ -261,19 +256,19 @@ class DirtyTracker(Generic[_K]):
         self._keys[key] = None
         return True
 
-    def record_expired(self, key: _K) -> None:
+    def record_expired(self, key: K) -> None:
         """Record in ``modified`` that a command is deleting this key because it has expired."""
         if self.modified is not None:
             assert isinstance(key, bytes)
             self.modified.expired.append((self.database, key))
 
-    def record_expired_fields(self, key: _K, names: Sequence[bytes]) -> None:
+    def record_expired_fields(self, key: K, names: Sequence[bytes]) -> None:
         """Record in ``modified`` that these fields of a hash have expired and were removed."""
         if self.modified is not None:
             assert isinstance(key, bytes)
             self.modified.expired_fields.setdefault((self.database, key), []).extend(names)
 
-    def touch_blocks(self, key: _K) -> None:
+    def touch_blocks(self, key: K) -> None:
         """Report a key as modified, and wake its blocked clients, without marking it as unsaved.
 
         Use this if a write changes only the blocks of a large value. The key itself holds just a
@@ -294,12 +289,12 @@ class DirtyTracker(Generic[_K]):
         if self.modified is not None:
             self.modified.trimmed_ids = ids
 
-    def wake(self, key: _K) -> None:
+    def wake(self, key: K) -> None:
         """Mark ``key`` as ready if clients are blocked on it."""
         if key in self.awaited:
             self.woken[self.database, key] = None
 
-    def touch_all(self, keys: Collection[_K]) -> dict[_K, None]:
+    def touch_all(self, keys: Collection[K]) -> dict[K, None]:
         """Mark many keys as unsaved, and return those that were not marked already.
 
         Unlike ``touch``, this does not update ``modified`` or wake blocked clients. A caller that
@@ -314,7 +309,7 @@ class DirtyTracker(Generic[_K]):
         self._keys.update(clean)
         return clean
 
-    def mark_new_rows_dirty(self, keys: Iterable[_K]) -> None:
+    def mark_new_rows_dirty(self, keys: Iterable[K]) -> None:
         """Mark newly created keys as unsaved.
 
         This is faster than ``touch_all``, because new keys have no old content to preserve for a
@@ -323,7 +318,7 @@ class DirtyTracker(Generic[_K]):
         self._keys.update(dict.fromkeys(keys))
 
     def drop(
-        self, keys: Sequence[_K], number: int, rows: Mapping[_K, bytes], size_bytes: int
+        self, keys: Sequence[K], number: int, rows: Mapping[K, bytes], size_bytes: int
     ) -> None:
         """Record that the large value with id ``number`` was deleted, with all of its blocks.
 
@@ -340,7 +335,7 @@ class DirtyTracker(Generic[_K]):
             size_bytes -= sum(dirty) + BLOCK_OVERHEAD_BYTES * len(dirty)
         self.count_dirty(size_bytes, ROW_BYTES * len(keys))
 
-    def clear(self, old: Collection[_K]) -> None:
+    def clear(self, old: Collection[K]) -> None:
         """Record that all keys were deleted, as by FLUSHDB. ``old`` has the deleted keys.
 
         A save that is already in progress still writes the old data.
@@ -379,7 +374,7 @@ class DirtyTracker(Generic[_K]):
         self._keys = dict(zip(map(move_bytes, old), old.values(), strict=True))
         return tuple(old)
 
-    def swap_flushes(self, other: DirtyTracker[_K]) -> None:
+    def swap_flushes(self, other: DirtyTracker[K]) -> None:
         """After SWAPDB, exchange ``_flush`` with the tracker of the other database.
 
         A running save has one ``TableFlush`` per database, which must hear of each write to the
@@ -390,10 +385,10 @@ class DirtyTracker(Generic[_K]):
 
     def begin_flush(
         self,
-        row: Callable[[_K], KeyRow | SessionRow | None],
+        row: Callable[[K], KeyRow | SessionRow | None],
         memory_bytes: int,
-        lost: dict[int, Mapping[_K, bytes]] | None = None,
-    ) -> TableFlush[_K]:
+        lost: dict[int, Mapping[K, bytes]] | None = None,
+    ) -> TableFlush[K]:
         """Start a save (*flush*) of all changed keys. ``row(key)`` returns what to write for a key.
 
         If a large value is deleted during the save, its blocks are put into the dict ``lost``,
@@ -404,14 +399,14 @@ class DirtyTracker(Generic[_K]):
                 self._table, self.table_number, self._keys, self._dropped, self._cleared, row, lost
             )
         else:
-            flush = cast("TableFlush[_K]", _WholeTableFlush(self.table_number, self._replacement))
+            flush = cast("TableFlush[K]", _WholeTableFlush(self.table_number, self._replacement))
         self._flush = flush
         self._flushed = self._dirty_bytes(memory_bytes), self.names_bytes, self.count
         self._keys, self._dropped, self._replacement = {}, [], None
         self._cleared, self.clean_bytes, self.names_bytes = False, memory_bytes, 0
         return flush
 
-    def end_flush(self, flush: TableFlush[_K] | None, *, saved: bool) -> None:
+    def end_flush(self, flush: TableFlush[K] | None, *, saved: bool) -> None:
         """End a save. If it failed (``saved`` is False), mark its keys as unsaved again.
 
         ``flush`` is what ``begin_flush`` returned. It is None for a database that was created
@@ -434,18 +429,18 @@ class DirtyTracker(Generic[_K]):
         self._dropped += flush.dropped
 
 
-class TableFlush(Generic[_K]):
+class TableFlush[K: bytes | int]:
     """A running save of one table. It yields the changed rows as they were when the save began."""
 
     def __init__(
         self,
         table: Table,
         database: int,
-        keys: dict[_K, object],
-        dropped: list[Sequence[_K]],
+        keys: dict[K, object],
+        dropped: list[Sequence[K]],
         clear: bool,
-        row: Callable[[_K], KeyRow | SessionRow | None],
-        lost: dict[int, Mapping[_K, bytes]] | None,
+        row: Callable[[K], KeyRow | SessionRow | None],
+        lost: dict[int, Mapping[K, bytes]] | None,
     ) -> None:
         self.keys = keys  # no key is added or removed while the flush runs
         # The value in ``keys`` that marks a key as already read by this save. A write to such a key
@@ -458,9 +453,9 @@ class TableFlush(Generic[_K]):
         self.table_number = database
         self._row = row
         also_gone = (key for group in dropped for key in group if key not in keys)
-        self._left: Iterator[_K] = chain(keys, also_gone)
+        self._left: Iterator[K] = chain(keys, also_gone)
         # Copy-on-write: the old content of each row that changed before this save could read it.
-        self._preserved: dict[_K, KeyRow | SessionRow | None] = {}
+        self._preserved: dict[K, KeyRow | SessionRow | None] = {}
         self._lost = {} if lost is None else lost
         # True once this save has read all of its rows, even if it is still writing to disk. From
         # then on, a row need not be copied before a command changes it.
@@ -468,10 +463,10 @@ class TableFlush(Generic[_K]):
         # The memory of overwritten or deleted data that is kept only because this save needs it.
         self.copied_bytes = 0
 
-    def _needs(self, key: _K) -> bool:
+    def _needs(self, key: K) -> bool:
         return self.keys.get(key, self._handed_out) is not self._handed_out
 
-    def preserve(self, key: _K) -> None:
+    def preserve(self, key: K) -> None:
         """Call this before ``key`` changes, so that the save can still write its old content.
 
         The content is copied only if the save needs the key and has not read it yet.
@@ -479,11 +474,11 @@ class TableFlush(Generic[_K]):
         if not self._is_taken and self._needs(key) and key not in self._preserved:
             self._copy_row(key)
 
-    def _copy_row(self, key: _K) -> None:
+    def _copy_row(self, key: K) -> None:
         row = self._preserved[key] = self._row(key)
         self.copied_bytes += _copy_bytes(row)
 
-    def preserve_dropped(self, number: int, rows: Mapping[_K, bytes], size_bytes: int) -> None:
+    def preserve_dropped(self, number: int, rows: Mapping[K, bytes], size_bytes: int) -> None:
         """Keep a deleted large value's data in memory, if the running save may still need it."""
         if not self._is_taken and (len(rows) > _CHECKED_ROWS_MAX or any(map(self._needs, rows))):
             self._lost[number] = rows

@@ -6,8 +6,6 @@ count: it begins as Unix time, but does not jump when a system clock is set. The
 decide that by its own clock.
 """
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple, NewType
 
 from kvstore.protocol.replies import Double, Double17

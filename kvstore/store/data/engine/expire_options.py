@@ -1,7 +1,5 @@
 """The options NX, XX, GT and LT of the commands that set an expiry."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from kvstore.protocol.arguments import Expiry

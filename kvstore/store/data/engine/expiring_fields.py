@@ -19,8 +19,6 @@ and reads again. A script's command goes into the log instead, which logs its ti
 the same way: see rule 2 of ``kvstore/store/data/engine/keyspace.py``.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence

@@ -3,8 +3,6 @@
 Each node has its own samplers, so nothing in them may affect how a log entry is applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Final
 

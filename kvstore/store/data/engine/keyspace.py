@@ -36,8 +36,6 @@ hash, the memory count, the indexes and the dirty rows in step. The exceptions a
 The caller holds the store lock.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator, MutableSequence, Sequence
@@ -45,7 +43,7 @@ from copy import copy
 from heapq import merge
 from itertools import islice
 from string import ascii_letters
-from typing import Final, TypeVar
+from typing import Final
 from zlib import crc32
 
 from kvstore.protocol.arguments import Expiry
@@ -143,7 +141,6 @@ _MOVED_CHUNKS: Final = 50
 _PARTS_AT: Final = HEADER_BYTES + 1
 # A record sorts before this one if it holds a short string, or is MISSING.
 _FIRST_TEXT: Final = bytes((TEXT,))
-_Collection = TypeVar("_Collection")
 
 _NO_BLOCKS: Final = 2**62  # a limit that no string reaches, so that none is split into blocks
 
@@ -419,9 +416,9 @@ class Keyspace:
             return unpack(value)
         raise WrongTypeError
 
-    def open(
-        self, key: bytes, kind: ValueType, make: Callable[[Keyspace, Sequence[bytes]], _Collection]
-    ) -> _Collection:
+    def open[CollectionT](
+        self, key: bytes, kind: ValueType, make: Callable[[Keyspace, Sequence[bytes]], CollectionT]
+    ) -> CollectionT:
         """Return a key's collection, such as a list, as an object that a command can work on.
 
         ``make`` builds the object from the stored value. Raises WrongTypeError.
@@ -442,7 +439,7 @@ class Keyspace:
             and found.parts
             == (found.collection.parts if kind.parts > 1 else (found.collection.part,))
         ):
-            collection: _Collection = found.collection
+            collection: CollectionT = found.collection
             return collection
         number = crc32(key) >> SHARD_SHIFT
         record = self._table.shard_at[number].get(key, MISSING)

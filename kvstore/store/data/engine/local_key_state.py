@@ -5,8 +5,6 @@ to the store, so it survives when a snapshot replaces the store.
 ``kvstore/store/state/local/local_state.py`` has the node's other local state.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import chain
 from typing import Any

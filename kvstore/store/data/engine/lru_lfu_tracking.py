@@ -32,8 +32,6 @@ Rule 6: SWAPDB gives keys another database, and so other fingerprints. For some 
 eviction also looks a key up under its former database.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections import Counter, defaultdict

@@ -8,8 +8,6 @@ So a constant may change only with a new cluster level, the feature version that
 to together (``kvstore/version.py``).
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 

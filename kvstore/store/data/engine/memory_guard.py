@@ -11,8 +11,6 @@ settings of the node that applies it. And sizes are not measured, but computed f
 from ``kvstore/store/data/engine/memory_constants.py``.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.errors import OutOfMemoryError

@@ -16,8 +16,6 @@ is cleared whenever a collection is first split into blocks, or its blocks are d
 ``open`` would put the key back into the cache.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

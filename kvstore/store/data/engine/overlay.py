@@ -8,8 +8,6 @@ Iterating over an overlay yields only the keys that it has copied, so commands s
 run on it. The caller holds the store lock for as long as the overlay is in use.
 """
 
-from __future__ import annotations
-
 from copy import copy
 
 from kvstore.store.data.engine.blocks import Blocks

@@ -8,15 +8,11 @@ index. The functions at the end of this file accept both kinds.
 Rule: no result may depend on where pages end, because that differs between nodes.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, chain, pairwise
 from operator import itemgetter
-from typing import Any, ClassVar, Final, Self, TypeVar, overload
-
-_T = TypeVar("_T")
+from typing import Any, ClassVar, Final, Self, overload
 
 _FIRST: Final = itemgetter(0)
 # A Python list is converted to a ``PagedList`` only if it would fill more than this many pages.
@@ -26,16 +22,16 @@ _FLAT_PAGES_MAX: Final = 4
 _SHRINK_FACTOR: Final = 8
 
 
-class PagedList(Sequence[_T]):
+class PagedList[T](Sequence[T]):
     """A list in pages. Items are inserted and deleted through slices, which must have no step."""
 
     __slots__ = ("_pages", "_starts")
 
     page_items_max: ClassVar[int] = 8192  # moving this many items takes about 2 µs
 
-    def __init__(self, items: Iterable[_T]) -> None:
+    def __init__(self, items: Iterable[T]) -> None:
         # Invariant: there is at least one page, and a page is empty only if the whole list is.
-        self._pages: list[list[_T]] = []
+        self._pages: list[list[T]] = []
         # Where each page starts, and finally where the list ends. Only the differences matter: page
         # n starts at the index ``_starts[n] - _starts[0]``. So inserting into the first page only
         # has to lower ``_starts[0]``, rather than raise all the other numbers.
@@ -45,22 +41,22 @@ class PagedList(Sequence[_T]):
     def __len__(self) -> int:
         return self._starts[-1] - self._starts[0]
 
-    def __iter__(self) -> Iterator[_T]:
+    def __iter__(self) -> Iterator[T]:
         return chain.from_iterable(self._pages)
 
     @overload
-    def __getitem__(self, at: int) -> _T: ...
+    def __getitem__(self, at: int) -> T: ...
 
     @overload
-    def __getitem__(self, at: slice) -> list[_T]: ...
+    def __getitem__(self, at: slice) -> list[T]: ...
 
-    def __getitem__(self, at: int | slice) -> _T | list[_T]:
+    def __getitem__(self, at: int | slice) -> T | list[T]:
         if isinstance(at, int):
             number, offset = self._locate(at)
             return self._pages[number][offset]
         start, stop, _ = at.indices(len(self))
         number, offset = self._locate(start)
-        items: list[_T] = []
+        items: list[T] = []
         while (missing := stop - start - len(items)) > 0:
             items += self._pages[number][offset : offset + missing]
             number, offset = number + 1, 0
@@ -96,7 +92,7 @@ class PagedList(Sequence[_T]):
         number = bisect_right(starts, position, 0, len(self._pages)) - 1
         return number, position - starts[number]
 
-    def _splice(self, at: slice, items: list[_T]) -> None:
+    def _splice(self, at: slice, items: list[T]) -> None:
         """Replace a slice with ``items``."""
         start, stop, _ = at.indices(len(self))
         number, offset = self._locate(start)
@@ -126,16 +122,16 @@ class PagedList(Sequence[_T]):
         else:
             starts[after:] = [start + growth for start in starts[after:]]
 
-    def _cut(self, items: list[_T]) -> list[list[_T]]:
+    def _cut(self, items: list[T]) -> list[list[T]]:
         """Cut the items into equal pages, each at least half full unless there is only one."""
         count = max(2 * len(items) // self.page_items_max, 1)
         ends = [len(items) * number // count for number in range(count + 1)]
         return [items[start:stop] for start, stop in pairwise(ends)]
 
-    def _edit_page(self, number: int, start: int, stop: int, items: list[_T]) -> None:
+    def _edit_page(self, number: int, start: int, stop: int, items: list[T]) -> None:
         self._pages[number][start:stop] = items
 
-    def _replace_pages(self, start: int, stop: int, pages: list[list[_T]]) -> None:
+    def _replace_pages(self, start: int, stop: int, pages: list[list[T]]) -> None:
         self._pages[start:stop] = pages
         self._starts = [0, *accumulate(map(len, self._pages))]
 
@@ -185,7 +181,7 @@ class PagedCounts(PagedList[int]):
         super()._replace_pages(start, stop, pages)
 
 
-def paged_if_long(items: list[_T] | PagedList[_T]) -> list[_T] | PagedList[_T]:
+def paged_if_long[T](items: list[T] | PagedList[T]) -> list[T] | PagedList[T]:
     """Convert a long Python list to a ``PagedList``. Return any other list as it is."""
     is_long = isinstance(items, list) and len(items) > _FLAT_PAGES_MAX * PagedList.page_items_max
     return PagedList(items) if is_long else items

@@ -14,8 +14,6 @@ Nothing here advances the store's revision, because no command can see these ele
 elements back. The caller holds the store lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

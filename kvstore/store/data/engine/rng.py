@@ -4,8 +4,6 @@ SPOP must remove the same members on every node, and also in the process that ru
 seed is computed from the replicated state. Each read gets a new seed.
 """
 
-from __future__ import annotations
-
 from itertools import count
 from typing import Final
 from zlib import crc32

@@ -1,16 +1,12 @@
 """The cursor and options of SCAN, HSCAN, SSCAN and ZSCAN, and one step of a collection scan."""
 
-from __future__ import annotations
-
 import re
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import parse_int, printable, syntax_error
 from kvstore.protocol.glob_patterns import compile_glob
 from kvstore.protocol.replies import Argv
-
-Value = TypeVar("Value")
 
 # Redis reads a cursor with C's strtoul, so a sign and an empty string are accepted.
 _CURSOR: Final = re.compile(rb"(?:[+-]?[0-9]{1,20})?")
@@ -63,7 +59,7 @@ def parse_scan_options(argv: Argv, start: int) -> ScanOptions:
     return ScanOptions(pattern, count_min, type_name, no_values)
 
 
-class Scannable(Protocol[Value]):
+class Scannable[Value](Protocol):
     """A collection that HSCAN, SSCAN or ZSCAN can iterate over, such as a ``BlockMap``."""
 
     def __len__(self) -> int: ...
@@ -72,7 +68,9 @@ class Scannable(Protocol[Value]):
         """Return about ``count`` pairs and the next cursor. A scan starts and ends with cursor 0."""
 
 
-def scan_collection(names: Scannable[Value], argv: Argv) -> tuple[bytes, list[tuple[bytes, Value]]]:
+def scan_collection[Value](
+    names: Scannable[Value], argv: Argv
+) -> tuple[bytes, list[tuple[bytes, Value]]]:
     """Do one step of HSCAN, SSCAN or ZSCAN. Return the next cursor and the matching pairs.
 
     Raises BadRequestError for wrong options. As in Redis, they are checked only if the key exists.

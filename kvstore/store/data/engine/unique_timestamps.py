@@ -21,8 +21,6 @@ This module reads no clock. The sources are ``kvstore/node/scripts/runner.py`` a
 ``kvstore/node/peers/time_command_clock.py``.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

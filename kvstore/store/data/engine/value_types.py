@@ -10,8 +10,6 @@ object. Python's garbage collector ignores ``str`` and ``bytes``. With a dict or
 each value it would visit every key, which takes 60 ms for a million.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import Final

@@ -10,8 +10,6 @@ A file may begin with an RDB snapshot (``rdb_file_reader.py``). Commands follow 
 lines that begin with ``#`` are annotations.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from mmap import mmap
@@ -41,7 +39,7 @@ def manifest_files(manifest: bytes) -> list[str]:
             fields = dict(zip(map(bytes.lower, words[::2]), words[1::2], strict=True))
             name = os.fsdecode(fields[b"file"])
             names[fields[b"type"]].append(name)
-        except (ProtocolError, ValueError, KeyError):
+        except ProtocolError, ValueError, KeyError:
             raise AofError(f"its line {number} is damaged") from None
         if "/" in name or "\0" in name:
             raise AofError(f"its line {number} has no plain file name")

@@ -11,8 +11,6 @@ The decoders raise IndexError, ValueError or struct.error for malformed data. Th
 depend on the bytes that are really there, never on a length that the data claims.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ An integer stands for a polynomial over GF(2): bit n is the coefficient of x**n,
 So Python's big integers do the work, thirty times as fast as a loop over the bytes.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 _GENERATOR: Final = 1 << 64 | 0xAD93D23594C935A9

@@ -15,8 +15,6 @@ into an auxiliary field before the hash instead, which is read too:
 values in them are encoded by ``serialization.py``.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final

@@ -4,8 +4,6 @@
 larger than memory. Only one value at a time has to fit.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -15,8 +15,6 @@ Source: the encodings were derived from dumps of Redis 6.2, 7.0, 8.6 and 8.8, an
 9.1. Those of Redis 8.10 were derived from descriptions. Tests exchange values with Redis 7.0.15.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice

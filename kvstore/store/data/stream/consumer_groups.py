@@ -28,8 +28,6 @@ not jump when a system clock is set, so that idle times stay correct. Rows that 
 below cluster level 7 (``kvstore/version.py``) hold Unix time instead: see _CLUSTER_TIME_BASE.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache

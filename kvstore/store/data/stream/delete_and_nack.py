@@ -1,7 +1,5 @@
 """XDELEX and XACKDEL, which delete stream entries, and XNACK, which releases pending entries."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -8,8 +8,6 @@ yet. The policies are those of Redis:
 - ACKED deletes the entry only if no group refers to it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final

@@ -10,8 +10,6 @@ The number of layouts is limited. An entry that gets none has an empty layout nu
 alternating names and values.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache

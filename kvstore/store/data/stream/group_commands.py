@@ -1,7 +1,5 @@
 """Consumer group commands: XGROUP, XREADGROUP, XACK, XPENDING, XCLAIM and XAUTOCLAIM."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache

@@ -4,8 +4,6 @@ Here an id is one integer, with the time in its upper 64 bits. So ids compare as
 successor of an id is ``id + 1``.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Final

@@ -1,12 +1,10 @@
 """Stream commands, except those on consumer groups."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, wraps
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
@@ -42,8 +40,6 @@ _TRIMMED_MAX: Final = 100 * NODE_ENTRIES
 _CACHED_REQUESTS_MAX: Final = 256
 _CACHED_ARGS_MAX: Final = 20
 _CACHED_BYTES_MAX: Final = 500
-
-_T = TypeVar("_T")
 
 
 def entries_reply(entries: Iterable[StreamEntry]) -> list[Reply]:
@@ -377,7 +373,7 @@ def _iter_xread_options(argv: Argv) -> Iterator[tuple[bytes, Argv]]:
     return iter_options(argv[1:], widths)
 
 
-def _cached_if_short(read: Callable[[Argv], _T]) -> Callable[[Argv], _T]:
+def _cached_if_short[T](read: Callable[[Argv], T]) -> Callable[[Argv], T]:
     """Decorator that caches a parser's results for short requests. The results are read-only.
 
     The cache pays off because a consumer sends the same request over and over. Each request is also
@@ -386,7 +382,7 @@ def _cached_if_short(read: Callable[[Argv], _T]) -> Callable[[Argv], _T]:
     cached = lru_cache(_CACHED_REQUESTS_MAX)(read)
 
     @wraps(read)
-    def read_cached(argv: Argv) -> _T:
+    def read_cached(argv: Argv) -> T:
         is_short = len(argv) <= _CACHED_ARGS_MAX and sum(map(len, argv)) <= _CACHED_BYTES_MAX
         return cached(tuple(argv)) if is_short else read(argv)
 

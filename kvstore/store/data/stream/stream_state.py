@@ -6,8 +6,6 @@ three parts: a header, the entries (``kvstore/store/data/stream/entries.py``), a
 entries, so an ordinary XADD does not change it.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from functools import lru_cache

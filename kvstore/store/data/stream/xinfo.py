@@ -1,7 +1,5 @@
 """XINFO: describes a stream, its consumer groups and their consumers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from typing import Final

@@ -12,8 +12,6 @@ chunks together, when the dict is full or a query needs their order. A lock or a
 leaves the dict before that, and never costs a chunk anything. So even a query needs the store lock.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence

@@ -11,8 +11,6 @@ The table knows nothing of commands, of time, or of how large values are stored.
 by ``kvstore/store/data/engine/keyspace.py``. The caller holds the store lock.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence

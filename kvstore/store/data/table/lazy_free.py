@@ -5,8 +5,6 @@ for two million keys. So this class keeps the inner containers of a deleted tabl
 and releases them a few at a time.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from typing import Any, Final

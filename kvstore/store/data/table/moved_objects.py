@@ -7,8 +7,6 @@ defragmenter. The defragmenter decides when to free them, which influences where
 next copies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -4,8 +4,6 @@ Nodes check that their data is identical by comparing the sum of these hashes. D
 nodes of different releases do so too, so these functions must never change.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from hashlib import blake2b

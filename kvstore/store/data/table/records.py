@@ -7,8 +7,6 @@ key. Storing them as a tuple would make the garbage collector visit every key. R
 memory. On disk, a key is a row with separate fields.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

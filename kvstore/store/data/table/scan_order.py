@@ -13,8 +13,6 @@ log entry, as in a transaction that writes. If that SCAN changed anything, as by
 expired keys of its page, the nodes would diverge.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections.abc import Collection, Sequence

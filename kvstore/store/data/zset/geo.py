@@ -1,7 +1,5 @@
 """Geospatial commands. Points are members of a sorted set, with geohashes as scores."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice, pairwise

@@ -5,8 +5,6 @@ bits of both, interleaved, make a *geohash* of 52 bits. Points whose geohashes s
 the same *cell*, so a search scans the cells around its centre. All of this works as in Redis.
 """
 
-from __future__ import annotations
-
 import struct
 from binascii import unhexlify
 from collections.abc import Iterator, Sequence

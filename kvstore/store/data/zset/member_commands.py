@@ -4,8 +4,6 @@ The commands on ranges are in ``kvstore/store/data/zset/range_commands.py``, tho
 in ``kvstore/store/data/zset/set_algebra_commands.py``.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -3,13 +3,11 @@
 Every kind of range is resolved to two ranks, so all ranges cost the same.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import islice
 from operator import methodcaller
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import parse_int, syntax_error, try_parse_double
@@ -31,7 +29,6 @@ from kvstore.version import NAME_ORDER_LEVEL
 
 commands: Final = CommandGroup("sorted-set")
 
-_T = TypeVar("_T")
 
 # ---- The ends of a range -----------------------------------------------------------------------
 
@@ -110,7 +107,7 @@ class RangeQuery(NamedTuple):
         return ranks[self.offset :] if self.limit < 0 else ranks[self.offset :][: self.limit]
 
 
-def _read_ranks(read: Callable[[int, int], list[_T]], ranks: range) -> list[_T]:
+def _read_ranks[T](read: Callable[[int, int], list[T]], ranks: range) -> list[T]:
     """Return the items at ``ranks``, which may descend. ``read(start, stop)`` reads ascending."""
     if not ranks:
         return []

@@ -3,8 +3,6 @@
 An input may also be an ordinary set. Each of its members then has the score 1.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice, repeat

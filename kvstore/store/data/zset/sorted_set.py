@@ -5,8 +5,6 @@ the *order map*: each of its names is a score followed by a member, so it is sor
 gives the ranks. Scores are encoded as eight bytes that sort like the numbers.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence

@@ -5,8 +5,6 @@ C libraries differ in the last bit, but a log entry must have the same effect on
 nothing else.
 """
 
-from __future__ import annotations
-
 from math import factorial, pi, sqrt
 from typing import Final
 

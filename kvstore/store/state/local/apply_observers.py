@@ -25,8 +25,6 @@ a snapshot replaces the store.
 Modified keys are tracked only while some observer wants to be notified of writes.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The time that this node has spent executing each command on the store."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Final

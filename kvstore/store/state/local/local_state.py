@@ -7,8 +7,6 @@ observers and caches need not be copied over one by one, where it would be easy 
 ``tests/kvstore/store/state/test_round_trip.py`` fails if a field of the store does not survive a restart.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Sequence

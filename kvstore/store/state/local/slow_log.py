@@ -4,8 +4,6 @@ It shows the commands that clients sent, without internal wrappers such as SESSI
 applies the same writes and records the slow ones, so ``merge_slow_logs`` removes the duplicates.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Starts a worker and a producer for each task queue library. Their code is in ``programs/``."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

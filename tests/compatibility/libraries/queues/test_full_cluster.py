@@ -4,8 +4,6 @@ Each case runs real workers against both servers. A job is lost unless it ran, o
 and not marked as failed. Redis has no disk limit, so it gets a memory limit in those cases.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Task queue libraries work with real workers and producers, and notice no failover."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, suppress

@@ -1,7 +1,5 @@
 """The flags of a server with TLS and a password."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.raft.support.certificates import make_certificates

@@ -4,8 +4,6 @@ Recipes run concurrently on one cluster, each in its own processes. The "secured
 the ACL users from docs/REDIS_PY.md, and rewrite each URL as a list with one URL per node.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import runpy

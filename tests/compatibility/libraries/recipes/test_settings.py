@@ -1,7 +1,5 @@
 """Common ways to configure Celery, Django and RQ, given one dead node and one live TLS node."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import os

@@ -1,7 +1,5 @@
 """Passwords, users and TLS on an in-process server, tested with an unmodified Redis client."""
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

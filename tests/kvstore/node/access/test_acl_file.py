@@ -1,7 +1,5 @@
 """Reading a Redis ACL file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Credentials in a cluster: passwords that differ, and an edited ``--acl-file``."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

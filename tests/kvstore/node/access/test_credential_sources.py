@@ -5,8 +5,6 @@ changes that user's permissions, which must not store a copy of the configured p
 checks whether a client can log in with the old password, with the new one, and with none.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import closing, suppress

@@ -3,8 +3,6 @@
 ACL DRYRUN compares random users with each installed Redis or Valkey, and with OTHER_SERVERS.
 """
 
-from __future__ import annotations
-
 import random
 import shlex
 import shutil

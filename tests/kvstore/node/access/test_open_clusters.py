@@ -1,7 +1,5 @@
 """Whoever has given a password gets a closed cluster, or a refusal."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Users and their ACL rules, without a server: what they allow, and their text form."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

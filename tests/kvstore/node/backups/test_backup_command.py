@@ -1,7 +1,5 @@
 """``--backup-command``: when it runs, on which node, and what operators and clients see of it."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """Which old backups are deleted to make room on a full disk, and which one counts as the newest."""
 
-from __future__ import annotations
-
 import shutil
 from itertools import count
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Backups are verified a few keys at a time, and scheduled backups are made in a child process."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sqlite3

@@ -1,7 +1,5 @@
 """Scheduled backups: which node makes them, when, and how many are kept."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Replaying Raft log entries on top of a backup."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

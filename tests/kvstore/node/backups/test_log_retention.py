@@ -1,7 +1,5 @@
 """How long a node keeps its archived log for point-in-time restores."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Finding the beginning of a large deletion among ordinary writes."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from typing import Final

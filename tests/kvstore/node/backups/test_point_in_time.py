@@ -1,7 +1,5 @@
 """Point-in-time restore, from backups and logs in directories."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Whole nodes with a backup schedule, on the simulator. ``test_backup_schedule.py`` tests its rules."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

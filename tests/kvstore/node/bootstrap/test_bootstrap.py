@@ -1,7 +1,5 @@
 """The rules by which a new node creates, restores or joins a cluster, or waits, or refuses to."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

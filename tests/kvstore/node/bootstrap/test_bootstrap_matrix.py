@@ -1,7 +1,5 @@
 """Whatever their flags, start order and pauses, new nodes form one cluster with the right data."""
 
-from __future__ import annotations
-
 import itertools
 from typing import NamedTuple
 

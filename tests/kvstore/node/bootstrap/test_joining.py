@@ -1,7 +1,5 @@
 """The I/O of a node that has yet to join a cluster. ``test_bootstrap.py`` tests its decisions."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket

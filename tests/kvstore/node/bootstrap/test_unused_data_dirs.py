@@ -1,7 +1,5 @@
 """A node whose name or address has changed never starts empty while its old data is nearby."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """A popped element that is kept in case its client dies counts against the memory limit."""
 
-from __future__ import annotations
-
 from kvstore.node.connections.listener import TCPServer
 from tests.raft.support.clock import SteppedClock
 from tests.raft.support.waits import eventually

@@ -1,7 +1,5 @@
 """Batched requests of many clients: no client is affected by the others."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """A stopping node gradually disconnects the clients that can resume at another node."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """A node enforces each client's timeouts without periodically visiting idle clients."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

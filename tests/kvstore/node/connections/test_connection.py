@@ -1,7 +1,5 @@
 """Client connections and their threads, on a fake node that a test can make hang or fail."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import json

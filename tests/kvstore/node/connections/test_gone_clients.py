@@ -3,8 +3,6 @@
 These tests run on the simulator, where minutes pass in a second.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 import time

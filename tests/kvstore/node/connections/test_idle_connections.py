@@ -1,7 +1,5 @@
 """An idle connection frees its last request and reply, which ``--max-memory`` does not count."""
 
-from __future__ import annotations
-
 import gc
 import socket
 import sys

@@ -1,7 +1,5 @@
 """The request size limit for unauthenticated clients ends right after a successful login."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The event loop parses long pipelines a little at a time, so that short requests go first."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A node avoids making a failover client send the same command twice."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

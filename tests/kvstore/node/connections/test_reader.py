@@ -1,7 +1,5 @@
 """The event loop answers every request that can't block, and never waits."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """At maxclients, an operator can still connect to a node, but an application can't."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import socket

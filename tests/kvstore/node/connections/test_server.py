@@ -1,7 +1,5 @@
 """A real server process: its sockets, signals, exit codes, and Redis' tools against it."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

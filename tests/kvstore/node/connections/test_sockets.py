@@ -1,7 +1,5 @@
 """What a node can learn from a client's TCP socket about which replies have arrived."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A primary that gets SIGTERM hands its clients over to other nodes, on the simulator."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """TLS handshakes wake no thread, read no file, and take turns with established clients."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading

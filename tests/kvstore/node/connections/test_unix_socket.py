@@ -1,7 +1,5 @@
 """Clients that connect through the file of ``--unix-socket``."""
 
-from __future__ import annotations
-
 import os
 import socket
 import stat

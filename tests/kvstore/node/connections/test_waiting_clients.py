@@ -3,8 +3,6 @@
 The timeouts that would end such a delay are disabled here, so a delay shows as a hang.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack

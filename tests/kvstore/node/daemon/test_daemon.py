@@ -1,7 +1,5 @@
 """Real servers with the redis.conf directives that init scripts and service managers rely on."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

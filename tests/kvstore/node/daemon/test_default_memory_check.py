@@ -1,7 +1,5 @@
 """``--check-config`` tells before an upgrade that the data exceeds the default memory limit."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.node.daemon import default_memory_check

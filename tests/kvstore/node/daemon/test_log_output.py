@@ -1,7 +1,5 @@
 """A node's log: the format of its lines, and that no thread blocks if nobody reads them."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

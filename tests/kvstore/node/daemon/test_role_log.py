@@ -1,7 +1,5 @@
 """Each change of a node's role is logged in a plain sentence."""
 
-from __future__ import annotations
-
 import logging
 from unittest.mock import Mock
 

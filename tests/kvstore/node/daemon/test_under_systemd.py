@@ -1,7 +1,5 @@
 """What nodes and the proxy send to a fake systemd and journal. ``make lab`` uses the real ones."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """Transactions that change functions or scripts, and then call them."""
 
-from __future__ import annotations
-
 import pytest
 import redis
 

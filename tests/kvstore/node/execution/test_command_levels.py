@@ -1,7 +1,5 @@
 """A command that names a level is refused until the cluster has reached that level."""
 
-from __future__ import annotations
-
 import pytest
 import redis
 

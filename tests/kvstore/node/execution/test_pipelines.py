@@ -3,8 +3,6 @@
 The node is a fake that applies each entry at once.
 """
 
-from __future__ import annotations
-
 import gc
 import itertools
 import math

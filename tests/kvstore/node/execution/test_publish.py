@@ -1,7 +1,5 @@
 """PUBLISH is an entry of the log that changes no key. Below level 12, it is a broadcast."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

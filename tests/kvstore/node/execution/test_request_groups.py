@@ -3,8 +3,6 @@
 The node is a fake that applies each entry at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from traceback import walk_stack

@@ -1,7 +1,5 @@
 """The ONCE protocol: a batch of requests takes effect once, however and wherever it is retried."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 from collections.abc import Callable, Iterator

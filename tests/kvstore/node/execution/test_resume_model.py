@@ -5,8 +5,6 @@ attempts go to random nodes. An abandoned attempt arrives before its retry, at t
 or never.
 """
 
-from __future__ import annotations
-
 import random
 import socket
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The route that each kind of client and command takes, and when admission may be skipped."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace

@@ -3,8 +3,6 @@
 The tests apply the change between a request's admission and its execution, on every request path.
 """
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """WATCH is exact, also if other clients write between a node's check and the transaction."""
 
-from __future__ import annotations
-
 import zlib
 
 import pytest

@@ -1,7 +1,5 @@
 """The change feed (FOLLOW): what a server sends to the clients that watch keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from itertools import islice

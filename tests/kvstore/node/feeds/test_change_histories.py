@@ -1,7 +1,5 @@
 """Watchers end up with the current values of their keys, after any history of writes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from random import Random

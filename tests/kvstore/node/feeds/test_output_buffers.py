@@ -1,7 +1,5 @@
 """Output buffers: large replies are shared between clients, and their total size is bounded."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Pub/Sub: who gets messages, in which order, and what happens to slow subscribers."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import nullcontext
 from typing import Any

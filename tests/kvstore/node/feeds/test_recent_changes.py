@@ -1,7 +1,5 @@
 """The change feed's history of recent changes, and its index of who watches which key."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

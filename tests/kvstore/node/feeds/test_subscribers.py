@@ -3,8 +3,6 @@
 Here one node is both the old and the new one.
 """
 
-from __future__ import annotations
-
 import socket
 from contextlib import ExitStack
 from unittest.mock import Mock

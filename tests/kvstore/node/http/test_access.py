@@ -1,7 +1,5 @@
 """Access control on ``--http-port``, with a server in this process."""
 
-from __future__ import annotations
-
 import base64
 import http.client
 import socket

@@ -1,7 +1,5 @@
 """POST /command treats its caller like any other client. The server runs in this process."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator

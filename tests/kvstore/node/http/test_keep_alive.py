@@ -1,7 +1,5 @@
 """Connections to ``--http-port`` that stay open between commands. The server runs in this process."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """``GET /memory``, and the status page's section on it: a server in this process."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """``--http-port`` on real nodes, as load balancers, Prometheus, curl and browsers use it."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """BGSAVE as backup scripts use it: they wait until it has finished, and then copy the file."""
 
-from __future__ import annotations
-
 import subprocess
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A full node refuses a queue's producers, but lets a worker put back the job that it took."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """Without ``--max-memory``, a cluster stays within its machines. These tests run on the simulator."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Eviction: which keys are chosen, and that the data stays at its limit."""
 
-from __future__ import annotations
-
 from itertools import islice
 from random import Random
 from unittest.mock import Mock

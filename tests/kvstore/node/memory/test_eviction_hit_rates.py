@@ -3,8 +3,6 @@
 ``benchmarks/eviction.py`` compares them with a real Redis.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from hashlib import blake2b
 from itertools import islice

@@ -1,7 +1,5 @@
 """What counts as a use of a key, and that eviction remembers it through the cluster's life."""
 
-from __future__ import annotations
-
 import shlex
 import socket
 import time

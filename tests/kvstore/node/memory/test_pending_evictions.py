@@ -1,7 +1,5 @@
 """A cache evicts for an excess once, however long its evictions take to commit."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack

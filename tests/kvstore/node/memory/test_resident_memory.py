@@ -1,7 +1,5 @@
 """The heap is trimmed while the process keeps growing above its memory limit."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.node.memory.resident_memory import HeapTrimmer

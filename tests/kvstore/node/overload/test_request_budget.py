@@ -1,7 +1,5 @@
 """The memory budget for requests and replies in flight: who waits, and for how long."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """In a burst of connections, accepting a client never waits for a thread to start."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

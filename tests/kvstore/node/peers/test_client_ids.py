@@ -1,7 +1,5 @@
 """Client ids are unique in the cluster, and increase with time."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

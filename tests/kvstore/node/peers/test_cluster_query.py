@@ -1,7 +1,5 @@
 """Queries to all nodes: which nodes are waited for, and how silent ones are reported."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The cluster secret's file: how it is created, found, and renewed while nodes run."""
 
-from __future__ import annotations
-
 import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

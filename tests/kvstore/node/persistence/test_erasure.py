@@ -1,7 +1,5 @@
 """What counts as a deletion, and that no deleted value is in an erased state file or a backup."""
 
-from __future__ import annotations
-
 import random
 import re
 import shutil

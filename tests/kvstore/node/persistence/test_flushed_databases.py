@@ -1,7 +1,5 @@
 """The save after FLUSHALL, FLUSHDB or SWAPDB writes a small multiple of the remaining data at most."""
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

@@ -1,7 +1,5 @@
 """On a disk with no room for a copy, the state file shrinks in place, in crash-safe steps."""
 
-from __future__ import annotations
-
 import errno
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Loading the state file reports how many keys have been read so far."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

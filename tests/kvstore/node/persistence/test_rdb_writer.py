@@ -1,7 +1,5 @@
 """Writing a saved state as an RDB file."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The memory that a save takes: old values, batches, and the names of unsaved rows."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Iterator

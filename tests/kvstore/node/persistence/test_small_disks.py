@@ -3,8 +3,6 @@
 These run on the simulator, whose disks are small file systems.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from random import Random

@@ -1,7 +1,5 @@
 """A snapshot install keeps one state in memory at a time, and rejects damaged snapshots."""
 
-from __future__ import annotations
-
 import gc
 import os
 import sqlite3

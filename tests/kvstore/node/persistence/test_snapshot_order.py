@@ -1,7 +1,5 @@
 """The order of steps when the state file is restored, saved, or received from a leader."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from itertools import pairwise

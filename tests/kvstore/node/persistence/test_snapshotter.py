@@ -1,7 +1,5 @@
 """Backups and incoming snapshots, mostly on a disk that is full or fails."""
 
-from __future__ import annotations
-
 import errno
 import io
 import json

@@ -1,7 +1,5 @@
 """A starting node reports its progress in its log and in a file, and the manager waits for it."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

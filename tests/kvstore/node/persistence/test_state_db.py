@@ -1,7 +1,5 @@
 """The state file: saves, loads, snapshots, and crashes at every step."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import os

@@ -1,7 +1,5 @@
 """Damaged state files and snapshots are refused with a helpful error, never loaded wrongly."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Iterable

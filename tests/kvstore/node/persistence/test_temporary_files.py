@@ -1,7 +1,5 @@
 """A node needs no directory but its own, as in a container with a read-only root."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

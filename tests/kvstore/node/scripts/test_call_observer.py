@@ -1,7 +1,5 @@
 """The script worker reports the commands that scripts have called to the server."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.errors import BadRequestError

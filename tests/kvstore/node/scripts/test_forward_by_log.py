@@ -1,7 +1,5 @@
 """Scripts that a secondary forwards to the primary through the Raft log."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from queue import SimpleQueue
 from types import SimpleNamespace

@@ -3,8 +3,6 @@
 ``tests/simulated/whole_system/workloads/orders.py`` adds Raft and random faults.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import Mock
 

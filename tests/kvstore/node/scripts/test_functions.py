@@ -1,7 +1,5 @@
 """Libraries of functions: FUNCTION and FCALL. Replies and errors are those of Redis 7.0.15."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any

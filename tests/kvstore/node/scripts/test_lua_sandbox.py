@@ -1,7 +1,5 @@
 """The Lua sandbox converts values as Redis 7.0.15 does, and keeps scripts from escaping."""
 
-from __future__ import annotations
-
 import math
 import random
 import struct

@@ -1,7 +1,5 @@
 """The script worker exits before the kernel kills its whole container for lack of memory."""
 
-from __future__ import annotations
-
 import mmap
 import socket
 import threading

@@ -1,7 +1,5 @@
 """A command that a script calls without the usual checks has the same outcome as with them."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Prefetching lets scripts iterate over keys in few round trips, and fetches few unused keys."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Iterator, Sequence
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Scripts see the revisions that the nodes will give their writes, and log the expiries they see."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.version import COMMAND_REVISIONS_LEVEL, PROGRAM

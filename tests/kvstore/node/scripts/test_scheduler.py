@@ -1,7 +1,5 @@
 """The script scheduler: scripts run one after the other, and atomically."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

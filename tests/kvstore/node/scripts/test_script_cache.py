@@ -1,7 +1,5 @@
 """The script cache: applications load a script once, at any node, and then call it at any other."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 

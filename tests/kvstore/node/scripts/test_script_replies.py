@@ -4,8 +4,6 @@ A script runs before its writes enter the log. So every node must reproduce the 
 as the members that SPOP took and the id that XADD chose.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from concurrent.futures import ThreadPoolExecutor

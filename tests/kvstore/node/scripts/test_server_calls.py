@@ -1,7 +1,5 @@
 """INFO and PUBSUB in scripts: the worker asks the server that runs it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Read-only scripts run at the node that the client asked. All others run at the primary."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A secondary that stops still finishes the scripts that it has forwarded to the primary."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.node.connections import listener

@@ -1,7 +1,5 @@
 """The rows that the script worker caches always equal those of the store."""
 
-from __future__ import annotations
-
 import cProfile
 import pstats
 import random

@@ -1,7 +1,5 @@
 """Opening the write gate wakes the event loop if, and only if, the loop has held writes back."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

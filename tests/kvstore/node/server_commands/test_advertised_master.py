@@ -1,7 +1,5 @@
 """The advertised master: which node Redis clients see as the master, and when that changes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

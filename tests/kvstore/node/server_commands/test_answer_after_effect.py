@@ -4,8 +4,6 @@ The tests run on the simulator. Delays in its network hold open the gap between 
 moment at which a secondary applies it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Backups that a client requests from a node."""
 
-from __future__ import annotations
-
 import json
 from threading import Semaphore
 from unittest.mock import Mock, call

@@ -1,7 +1,5 @@
 """CLIENT LIST, KILL, UNBLOCK and TRACKING REDIRECT: all clients of a cluster can be seen and reached from any node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import NamedTuple

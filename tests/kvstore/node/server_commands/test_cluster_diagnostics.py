@@ -1,7 +1,5 @@
 """SLOWLOG, ACL LOG, FUNCTION STATS and CONFIG RESETSTAT at any node cover the whole cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any

@@ -1,7 +1,5 @@
 """CONFIG: what can change while a node runs."""
 
-from __future__ import annotations
-
 import logging
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """CLIENT subcommands that list, kill, pause and unblock clients, and turn their replies off."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

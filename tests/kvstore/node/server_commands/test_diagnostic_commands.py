@@ -1,7 +1,5 @@
 """MONITOR, SLOWLOG and LATENCY: what a node is busy with."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The notifications that Sentinel clients get when the leader changes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """INFO has the expected sections and fields, and their values are correct."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

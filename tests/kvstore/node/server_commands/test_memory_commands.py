@@ -1,7 +1,5 @@
 """MEMORY OVERVIEW and MEMORY SCAN, and the report that is made of them."""
 
-from __future__ import annotations
-
 import gc
 import json
 from collections.abc import Callable, Iterable, Iterator

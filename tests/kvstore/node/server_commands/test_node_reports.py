@@ -1,7 +1,5 @@
 """What INFO and STATUS report while a node cannot serve, or is applying a log entry."""
 
-from __future__ import annotations
-
 import json
 import threading
 from dataclasses import replace

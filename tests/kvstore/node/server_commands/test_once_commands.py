@@ -1,7 +1,5 @@
 """ONCE ID, PROBE and NODES: what a client learns about its connections and the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

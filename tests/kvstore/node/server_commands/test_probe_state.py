@@ -1,7 +1,5 @@
 """ONCE PROBE STATE: a node reports at once whether its clients should move to another node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace

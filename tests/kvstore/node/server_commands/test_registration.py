@@ -1,7 +1,5 @@
 """The declared server commands match the registered handlers."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.node.execution.executor import _FINAL_COMMANDS

@@ -1,7 +1,5 @@
 """CONFIG SET of replicated settings: they are stored in the state, and every node applies them."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from pathlib import Path

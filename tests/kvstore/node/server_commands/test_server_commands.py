@@ -1,7 +1,5 @@
 """Server commands that Redis tools use, such as BGSAVE, ROLE, MEMORY STATS and COMMAND."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from dataclasses import replace

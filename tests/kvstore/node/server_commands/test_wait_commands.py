@@ -1,7 +1,5 @@
 """WAIT and WAITAOF count no node that is dead, and no disk that has not synced."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 from threading import Lock

@@ -1,7 +1,5 @@
 """Which waiting clients make their node subscribe to commits, and for how long."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

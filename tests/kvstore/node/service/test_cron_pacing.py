@@ -1,7 +1,5 @@
 """A backlog of expired or evicted keys is deleted in short batches, which yield to clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """A real node reports packages missing from its virtual environment, even if that changes later."""
 
-from __future__ import annotations
-
 import errno
 import subprocess
 import venv

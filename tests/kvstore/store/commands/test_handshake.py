@@ -1,7 +1,5 @@
 """Which requests are part of a client library's handshake."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.store.commands.handshake import Treatment, handshake_treatment

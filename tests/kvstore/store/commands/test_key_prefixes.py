@@ -1,7 +1,5 @@
 """How the memory report groups keys by prefix, and which prefixes get their own row."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from random import Random
 from string import ascii_letters

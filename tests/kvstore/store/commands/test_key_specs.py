@@ -3,8 +3,6 @@
 The keys, groups and members here are named like options, to catch a parser that confuses them.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Iterable, Iterator

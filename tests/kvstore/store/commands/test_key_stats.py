@@ -1,7 +1,5 @@
 """keyspace_hits and keyspace_misses count the same lookups as in Redis 7.0.15."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.store.data.engine.execution_context import ExpiredKeysError

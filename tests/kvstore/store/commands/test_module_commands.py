@@ -1,7 +1,5 @@
 """Commands of Redis modules get Redis' error for an unknown command, and a pointer to the manual."""
 
-from __future__ import annotations
-
 import json
 import socket
 

@@ -1,7 +1,5 @@
 """A node parses a command only once, with the same result as nodes that parse it from the log."""
 
-from __future__ import annotations
-
 import json
 import socket
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The command table, stateless validation, and hash slots."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

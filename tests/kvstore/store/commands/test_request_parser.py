@@ -1,7 +1,5 @@
 """The request parser, for RESP and the plain-text protocol, however the bytes are split."""
 
-from __future__ import annotations
-
 import time
 import tracemalloc
 from collections.abc import Callable, Iterable, Iterator

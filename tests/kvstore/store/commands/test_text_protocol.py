@@ -1,7 +1,5 @@
 """The plain-text protocol: how keys, values and whole replies are encoded in a line."""
 
-from __future__ import annotations
-
 import json
 import math
 

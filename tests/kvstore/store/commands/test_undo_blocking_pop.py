@@ -1,7 +1,5 @@
 """Unacknowledged pops are requeued at their original position."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.blocks import new_store

@@ -1,7 +1,5 @@
 """Work stops at a LIMIT, and long reads release the store lock. The tests count blocks, not time."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 from unittest.mock import patch

@@ -3,8 +3,6 @@
 ``tests/compatibility/redis_replies/newer.py`` has Redis' replies to these commands.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.blocks import new_store

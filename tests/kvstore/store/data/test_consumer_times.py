@@ -1,7 +1,5 @@
 """A consumer's seen-time and active-time, and what it costs to keep them."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """DUMP and RESTORE: every value survives a round trip, and invalid dumps are refused."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Geo commands give identical results on every machine, and searches miss no point."""
 
-from __future__ import annotations
-
 import math
 import random
 import struct

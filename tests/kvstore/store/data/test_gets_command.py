@@ -1,7 +1,5 @@
 """The plain-text protocol shows a value of any type as JSON."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

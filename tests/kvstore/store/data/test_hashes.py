@@ -1,7 +1,5 @@
 """Hash fields that expire, compared with a model that is built on a dict."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """HyperLogLogs have the same bytes and the same estimates as in Redis."""
 
-from __future__ import annotations
-
 import random
 from zlib import crc32
 

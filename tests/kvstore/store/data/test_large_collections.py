@@ -1,7 +1,5 @@
 """Bulk changes of collections, at sizes around the thresholds between code paths."""
 
-from __future__ import annotations
-
 import random
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """The LCS command's bit-parallel algorithm, compared with the textbook algorithm."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """List commands, compared with Python's lists."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

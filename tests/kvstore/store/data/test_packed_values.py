@@ -1,7 +1,5 @@
 """MRESTORE sets all its keys or none, and VERSIONS returns the version that it has given them."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from typing import cast

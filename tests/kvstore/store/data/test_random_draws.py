@@ -1,7 +1,5 @@
 """Random commands give fresh results on each call, but the same results on every node."""
 
-from __future__ import annotations
-
 from queue import SimpleQueue
 
 import pytest

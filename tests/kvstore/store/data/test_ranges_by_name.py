@@ -1,7 +1,5 @@
 """The BYLEX commands on sorted sets whose scores differ."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

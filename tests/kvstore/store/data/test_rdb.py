@@ -1,7 +1,5 @@
 """The RDB format: the encodings of all Redis versions are read, and corrupt data is refused."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Collections exported to JSON, and imported into the store in several chunks."""
 
-from __future__ import annotations
-
 import json
 import math
 

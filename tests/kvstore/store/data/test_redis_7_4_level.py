@@ -1,7 +1,5 @@
 """Below level 12, commands on keys reply as the nodes of level 11 do, whose sessions keep replies."""
 
-from __future__ import annotations
-
 import pytest
 import redis
 

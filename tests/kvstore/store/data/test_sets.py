@@ -1,7 +1,5 @@
 """Set commands, compared with Python's sets."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

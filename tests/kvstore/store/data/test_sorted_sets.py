@@ -1,7 +1,5 @@
 """Sorted sets, compared with dicts."""
 
-from __future__ import annotations
-
 import random
 import re
 from math import inf

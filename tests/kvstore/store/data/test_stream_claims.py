@@ -1,7 +1,5 @@
 """XREADGROUP CLAIM, XNACK, XDELEX and XACKDEL: cases that a comparison with Redis can't cover."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

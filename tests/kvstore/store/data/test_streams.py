@@ -1,7 +1,5 @@
 """Streams: cases that a comparison with Redis can't cover, such as those that depend on time."""
 
-from __future__ import annotations
-
 import random
 import re
 from pathlib import Path

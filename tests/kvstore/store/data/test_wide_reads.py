@@ -1,7 +1,5 @@
 """Commands that read many elements at once agree with the commands that read one element."""
 
-from __future__ import annotations
-
 import math
 import random
 

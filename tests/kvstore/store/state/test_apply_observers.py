@@ -1,7 +1,5 @@
 """The notifications that observers get when the store applies log entries."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Batch sessions in the replicated state: their expiry, their limits and their cached replies."""
 
-from __future__ import annotations
-
 import struct
 from contextlib import nullcontext
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A large write is split over several log entries. Restarts and restores may fall between them."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The fair queue's estimate of a command's duration recovers once the command is fast again."""
 
-from __future__ import annotations
-
 from kvstore.store.state.local.command_times import LONG_MEAN_S, MEAN_AGE_S, CommandTimes
 
 

@@ -4,8 +4,6 @@ The layout of blocks, the members that SPOP takes and the point where a stream i
 only on the saved state.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The hard memory limit refuses a transaction or script as a whole, or not at all."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from itertools import islice

@@ -1,7 +1,5 @@
 """The encoding of writes as the payloads of Raft log entries."""
 
-from __future__ import annotations
-
 import struct
 import tracemalloc
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The ``store`` fixture is at the current cluster level. At level 1, a key's version is a log index.
 """
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """How much of ``--max-memory`` is left for data, and the warnings about unsuitable limits."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

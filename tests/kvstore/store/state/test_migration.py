@@ -1,7 +1,5 @@
 """The log entries that migrate all keys to another store."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """The store on real Raft nodes in one process: levels, long entries, state hashes and joins."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable, Iterator

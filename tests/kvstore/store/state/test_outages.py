@@ -3,8 +3,6 @@
 Such a machine restarts with the time at which it stopped, until its clock is corrected.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The replication stream for Redis replicas: its backlog, and how nodes detect that it diverged."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

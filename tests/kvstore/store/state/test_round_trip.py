@@ -4,8 +4,6 @@ The fields are found by reflection. So a new one fails these tests until it is s
 what is saved, or moved to ``LocalState``.
 """
 
-from __future__ import annotations
-
 import gc
 from collections import OrderedDict
 from contextlib import closing

@@ -4,8 +4,6 @@ The simulator adds random histories of sessions, with lost replies, failovers an
 Source: thesis 6.3.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 Random histories are in ``tests/kvstore/store/state/test_store_model.py``.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """An incremental save (a "flush") yields exactly the state at its start, in loadable form."""
 
-from __future__ import annotations
-
 import gc
 import struct
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Two stores that apply the same random history end up in the same state."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 

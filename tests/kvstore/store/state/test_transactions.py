@@ -1,7 +1,5 @@
 """MULTI, EXEC and WATCH: queueing, the log entry of a transaction, and its results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A popped element shares the fate of its key until it is put back."""
 
-from __future__ import annotations
-
 import random
 from contextlib import nullcontext
 

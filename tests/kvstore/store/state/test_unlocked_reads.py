@@ -3,8 +3,6 @@
 Each test runs one thread's code between every two lines of the other's, so none needs a real race.
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 from collections.abc import Callable

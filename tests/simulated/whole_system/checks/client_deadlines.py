@@ -4,8 +4,6 @@ Whether a client needs a visit is derived here from its connection, and not from
 index.
 """
 
-from __future__ import annotations
-
 from kvstore.node.connections.client_timeouts import ClientTimeouts
 from kvstore.node.connections.connection_states import BATCHED, IDLE, LISTENING
 from tests.simulated.whole_system.checks.wakeups import _is_being_changed

@@ -4,8 +4,6 @@ The new cluster has the same settings and the same kind of machines, and is rest
 of the used one.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 import time

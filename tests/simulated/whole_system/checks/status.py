@@ -1,7 +1,5 @@
 """Checks that STATUS names a problem whenever a node is down, or writes or restores fail."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -4,8 +4,6 @@ Due work is derived here from each component's queues and deadlines, and not fro
 scheduled.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ nodes.
 That need is derived here from the connection's own fields, and not from the watchdog's lists.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvstore.proxy.client_states import OPEN

@@ -5,8 +5,6 @@ The simulated operator repairs what a fault leaves behind, such as a dead node o
 Clients may see only those errors and delays that the fault declares through its ``Strike``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

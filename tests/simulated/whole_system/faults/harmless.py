@@ -3,8 +3,6 @@
 None of them allows an error, or a delay for a bystander. No backup or setting may be lost in one.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import socket

@@ -1,7 +1,5 @@
 """Faults that change what runs at an address: upgrades, restores, and reused or missing addresses."""
 
-from __future__ import annotations
-
 import math
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Faults of the network."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What operators do to a running cluster, on purpose or by mistake."""
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import suppress

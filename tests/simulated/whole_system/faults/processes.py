@@ -1,7 +1,5 @@
 """Faults of processes and machines: crashes, hangs, stalls and clocks."""
 
-from __future__ import annotations
-
 import math
 import signal
 import time

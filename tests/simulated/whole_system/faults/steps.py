@@ -1,7 +1,5 @@
 """Faults that hit a node at a random system call or lock in its work: see ``kernel/failpoints.py``."""
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

@@ -1,7 +1,5 @@
 """Faults of disks and memory: slow, broken, damaged, lost and full."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from contextlib import suppress

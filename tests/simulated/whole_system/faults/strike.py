@@ -1,7 +1,5 @@
 """The helpers with which a fault picks its victims and declares what clients may suffer."""
 
-from __future__ import annotations
-
 import math
 import time
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Kills a machine with blocked workers. Each job that has not reached it must return to its queue."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from functools import partial

@@ -4,8 +4,6 @@ Files on a disk keep their real descriptors. All others are numbered from FIRST_
 the lowest free number is reused, so a use after close can hit another file.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -7,8 +7,6 @@ gets an empty network namespace, so it can't reach a real socket.
 A sync and an SQLite statement take simulated time. A power cut can undo unsynced ``pwrite`` calls.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -5,8 +5,6 @@ time would nearly always hit a wait or a hot path. Here each step gets one chanc
 once, as in saving a vote, or a thousand times.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Iterator

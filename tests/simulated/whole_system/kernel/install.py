@@ -5,8 +5,6 @@ The product has no code for the simulator. ``_replace_seams`` patches its few fu
 the standard library, or that would affect the real process that all simulated ones share.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import builtins

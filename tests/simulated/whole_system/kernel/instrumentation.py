@@ -6,8 +6,6 @@ hash that does not depend on addresses. No source file changes: the bytecode is 
 separate name.
 """
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections.abc import Iterator

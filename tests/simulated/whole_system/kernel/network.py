@@ -1,7 +1,5 @@
 """The simulated network between machines: addresses, delays, lost packets, and cut links."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator

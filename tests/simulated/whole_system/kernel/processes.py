@@ -1,7 +1,5 @@
 """Programs on the simulated kernel: their start and exit, signals, and ``subprocess.Popen``."""
 
-from __future__ import annotations
-
 import errno
 import importlib
 import io

@@ -4,8 +4,6 @@ Their packages get a suffix, as in ``kvstore_0_10_0``. Their source is unchanged
 modules has its own ``__import__``, which adds the suffix.
 """
 
-from __future__ import annotations
-
 import builtins
 import sys
 from contextlib import suppress

@@ -9,8 +9,6 @@ Rule 3: a thread can lose the core only in a system call, at a lock, or when it 
 Rule 4: a killed thread never runs again, so it executes no ``finally``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import hashlib

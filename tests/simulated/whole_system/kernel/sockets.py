@@ -1,7 +1,5 @@
 """Python's ``socket`` module on the simulated kernel: timeouts, blocking calls, options and names."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

@@ -5,8 +5,6 @@ There are no segments. A sender transmits all that the receiver has room for, an
 once unless the return path is cut. ``test_kernel.py`` compares this model with Linux.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

@@ -7,8 +7,6 @@ B, directly or through other locks. As in Linux's lockdep, all locks created by 
 count as one. So a possible deadlock is reported even if it does not happen.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections import deque

@@ -1,7 +1,5 @@
 """Unix stream sockets of the simulated kernel. What is sent arrives at once."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

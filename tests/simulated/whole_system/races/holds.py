@@ -4,8 +4,6 @@ A hold delays packets or syncs for less time than any failure detector waits, so
 excuses nothing.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from random import Random
 from typing import NamedTuple

@@ -10,8 +10,6 @@ Rule 4: an expired hash field is *purged* some time later, which is a write, as 
 purge gives the hash a new version, but EXEC and CAS fail from the expiry on (ADR 70).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from copy import copy

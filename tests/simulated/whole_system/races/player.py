@@ -1,7 +1,5 @@
 """Sends one client's part of a round, and records its requests and their replies."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """The requests of a round of races, and how they are sent and printed."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterator

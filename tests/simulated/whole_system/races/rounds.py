@@ -5,8 +5,6 @@ testing"). One client writes, and each other one writes, reads, or runs transact
 Nothing here aims at a particular bug.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import count
 from random import Random

@@ -5,8 +5,6 @@ were answered before it was sent. This is the search of Wing and Gong, with a ca
 that it has seen. Expiries are steps of the search too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from enum import StrEnum
 from typing import NamedTuple

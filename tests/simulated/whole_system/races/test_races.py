@@ -1,7 +1,5 @@
 """Clients that race get the replies of one Redis, wherever their entries are held back."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulated.whole_system.command import run_simulator

@@ -1,7 +1,5 @@
 """The search for a serial order accepts what one Redis could answer, and rejects the rest."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

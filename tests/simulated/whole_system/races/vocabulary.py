@@ -5,8 +5,6 @@ writes. A word in lower case that ``rounds.py`` knows is replaced, such as ``key
 ``there:``, a command runs in the other database.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

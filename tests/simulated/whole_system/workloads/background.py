@@ -1,7 +1,5 @@
 """Workloads that shape the load: large values, slow scripts, and a crowd of impatient clients."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

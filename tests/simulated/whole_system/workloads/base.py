@@ -1,7 +1,5 @@
 """The base class of workloads. A workload is a simulated application together with its own checks."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from random import Random

@@ -4,8 +4,6 @@ They do not check the replies' contents, which ``tests/compatibility/redis_repli
 request must be answered, no thread may crash, and the nodes' state hashes must stay equal.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import socket

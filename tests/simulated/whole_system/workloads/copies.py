@@ -4,8 +4,6 @@ A copy simulates a request that a hung node or a gateway has delayed, and it mus
 Real faults produce such a request only in a narrow race, but these clients send one all the time.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Workloads whose sums must add up: counters of ``KVStoreClient``, and transfers under ``WATCH``."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Checks that a push and a blocking pop of one element are ordered as in Redis."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """A job queue with blocked workers. No accepted job may be lost, and no worker forgotten."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from contextlib import suppress

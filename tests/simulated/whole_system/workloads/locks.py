@@ -4,8 +4,6 @@ It must have one holder at a time, each with a higher token than the last. Once 
 it must be free, whatever the wall clocks do.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Clients that keep a copy of a counter: watchers, stream readers, replicas and client-side caches."""
 
-from __future__ import annotations
-
 import math
 import time
 from contextlib import suppress

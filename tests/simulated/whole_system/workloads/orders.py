@@ -3,8 +3,6 @@
 After a timeout, a client gives up, resends the order, or checks whether the order is in the list.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import defaultdict

@@ -4,8 +4,6 @@ A thread that finds no free connection opens one, with a full handshake. So the 
 clients just when the cluster stalls.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The replies of each round must fit a serial order of its requests. The folder ``
 generator of rounds, the model of Redis, and the search for that order.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import threading

@@ -1,7 +1,5 @@
 """Registers that several clients read and write. Their history must be linearizable."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial

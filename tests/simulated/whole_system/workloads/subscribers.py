@@ -4,8 +4,6 @@ All subscribers get the messages in one order, which is that of the writes. No f
 fault can only close a connection, where the manual says so.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator

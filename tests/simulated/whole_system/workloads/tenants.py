@@ -1,7 +1,5 @@
 """Clients with different users and databases share a proxy, and disconnect at random moments."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from random import Random

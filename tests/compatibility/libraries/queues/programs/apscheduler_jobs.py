@@ -1,7 +1,5 @@
 """APScheduler with a Redis job store. The same process schedules and runs the jobs."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Test tasks for arq. Start a worker with ``arq arq_tasks.WorkerSettings``."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 

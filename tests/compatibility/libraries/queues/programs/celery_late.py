@@ -1,7 +1,5 @@
 """A Celery app with late acknowledgment, so that a killed worker's task is redelivered."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterable

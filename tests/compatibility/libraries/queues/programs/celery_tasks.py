@@ -1,7 +1,5 @@
 """Test tasks for Celery. Start a worker with ``celery -A celery_tasks worker``."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Tests the Redis channel layer of Django Channels. Run this file to start a consumer."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterable

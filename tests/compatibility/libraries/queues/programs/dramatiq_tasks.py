@@ -1,7 +1,5 @@
 """Test tasks for Dramatiq. Start a worker with ``dramatiq dramatiq_tasks``."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 

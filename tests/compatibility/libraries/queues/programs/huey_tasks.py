@@ -1,7 +1,5 @@
 """Test tasks for Huey. Start a worker with ``huey_consumer huey_tasks.huey``."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 

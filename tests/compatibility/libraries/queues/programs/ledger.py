@@ -1,7 +1,5 @@
 """Records each task execution as a line in a file, independently of the store under test."""
 
-from __future__ import annotations
-
 import os
 
 

@@ -4,8 +4,6 @@
 a task for each number on standard input, and prints "accepted" and the number.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys

@@ -1,7 +1,5 @@
 """Test tasks for RQ. Start a worker with ``rq worker``."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 

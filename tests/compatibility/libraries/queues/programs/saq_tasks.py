@@ -1,7 +1,5 @@
 """Test tasks for SAQ. Start a worker with ``saq saq_tasks.settings``."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

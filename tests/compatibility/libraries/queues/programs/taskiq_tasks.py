@@ -1,7 +1,5 @@
 """Test tasks for taskiq. The variable BROKER names the taskiq-redis broker class to use."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """The Celery recipe with a periodic task for beat, and short intervals."""
 
-from __future__ import annotations
-
 import sys
 
 from celery_app import app

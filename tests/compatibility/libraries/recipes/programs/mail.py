@@ -1,7 +1,5 @@
 """The job that the recipes enqueue. It records each execution in a file, outside the store."""
 
-from __future__ import annotations
-
 
 def send(to: int) -> int:
     with open("sent", "a") as file:

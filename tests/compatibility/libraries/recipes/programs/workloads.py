@@ -4,8 +4,6 @@ Each workload yields 1, 2, 3 and so on, as reported by the store or a worker, so
 write breaks the sequence. The numbers are appended to the file ``steps``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import importlib

@@ -1,7 +1,5 @@
 """Blocked clients at a secondary node, in an in-process cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

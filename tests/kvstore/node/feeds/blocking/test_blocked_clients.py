@@ -1,7 +1,5 @@
 """Blocked clients at one node. ``test_same_as_redis.py`` checks their replies."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Blocked clients make only legal state transitions under random sequences of events."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter, deque
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Unacknowledged pops: an element is requeued only if its client has certainly not read it."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Sequence
 from types import SimpleNamespace

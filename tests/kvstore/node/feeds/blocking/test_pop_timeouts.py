@@ -1,7 +1,5 @@
 """No timeout loses a popped job or leaves a worker waiting for ever. These run on the simulator."""
 
-from __future__ import annotations
-
 import json
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Writes that land just before a blocking pop, or between the pop and its undoing."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

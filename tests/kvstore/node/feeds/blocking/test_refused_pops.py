@@ -1,7 +1,5 @@
 """A blocking pop is retried if a concurrent ACL change makes the store refuse it."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -7,8 +7,6 @@ Each paragraph of ``blocking_cases.txt`` is one scenario with Redis' replies. Re
 a semicolon are sent together. In replies, a space stands for CRLF, and an underscore for a space.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import groupby
 from pathlib import Path

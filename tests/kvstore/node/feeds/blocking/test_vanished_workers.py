@@ -4,8 +4,6 @@ A socket filter drops all packets to a worker. TCP repair mode then closes its s
 sending a packet, as a reboot does. That mode needs CAP_NET_ADMIN.
 """
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import socket

@@ -1,7 +1,5 @@
 """The order in which blocked clients are served, which is the same as in Redis."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.errors import KVError

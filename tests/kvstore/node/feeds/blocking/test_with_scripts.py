@@ -1,7 +1,5 @@
 """A blocked client is served before a pipeline's next command, whichever keys scripts declare."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

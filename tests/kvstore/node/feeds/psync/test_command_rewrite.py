@@ -1,7 +1,5 @@
 """How commands of the log are rewritten for Redis replicas."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.blocks import new_store

@@ -1,7 +1,5 @@
 """REPLCONF rdb-filter-only, by which redis-cli --functions-rdb asks for a file without keys."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.node.connections.listener import TCPServer

@@ -1,7 +1,5 @@
 """A real redis-server as a replica: it keeps all data through failovers with one full sync."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 import time

@@ -1,7 +1,5 @@
 """PSYNC and SYNC: what a node sends to Redis replicas, and that replicas can't harm the node."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The replication stream for Redis replicas, which every node derives from the log alike."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import cast
 

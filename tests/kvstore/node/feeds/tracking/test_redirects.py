@@ -1,7 +1,5 @@
 """CLIENT TRACKING REDIRECT across nodes: the target gets every invalidation, or is disconnected."""
 
-from __future__ import annotations
-
 import threading
 from types import SimpleNamespace
 from typing import Any

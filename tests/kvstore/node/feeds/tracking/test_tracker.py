@@ -1,7 +1,5 @@
 """Client-side caching: a client gets an invalidation for each change, never before the value."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The tracking table: which client caches which key, and which invalidations are pending."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """The TOP command on one node with a fake clock: its time window, its sampling and its ACL."""
 
-from __future__ import annotations
-
 import json
 import random
 

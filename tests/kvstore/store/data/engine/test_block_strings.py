@@ -1,7 +1,5 @@
 """Long strings are stored in blocks. Clients see no difference, and small changes stay cheap."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

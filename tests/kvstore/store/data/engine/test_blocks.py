@@ -1,7 +1,5 @@
 """Maps and lists in blocks, compared with dicts and lists."""
 
-from __future__ import annotations
-
 import gc
 import random
 from collections.abc import Iterator

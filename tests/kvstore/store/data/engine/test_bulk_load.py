@@ -1,7 +1,5 @@
 """Commands that store large results need little memory, and match the older implementation."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """What is derived from a command's declaration."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

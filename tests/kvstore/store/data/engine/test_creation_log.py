@@ -1,7 +1,5 @@
 """The creation log: what it answers, and that all nodes keep, hash and save the same one."""
 
-from __future__ import annotations
-
 import random
 from contextlib import closing
 

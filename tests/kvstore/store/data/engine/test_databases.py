@@ -1,7 +1,5 @@
 """More databases than 16: --databases."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every way of writing a key keeps the hash, the memory count, the indexes and the dirty rows exact."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from random import Random
 

@@ -1,7 +1,5 @@
 """A keyspace's random key samplers hold exactly its keys, after every kind of change."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

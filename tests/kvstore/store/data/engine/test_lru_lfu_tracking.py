@@ -1,7 +1,5 @@
 """Key access tracking (LRU/LFU): what a node records, and what it learns from other nodes."""
 
-from __future__ import annotations
-
 import threading
 import tracemalloc
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """A command whose result would exceed the memory limit gets OOM, and changes nothing."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The cache of decoded values ("open keys") saves work, and changes no result."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from contextlib import closing

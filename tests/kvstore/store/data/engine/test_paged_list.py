@@ -1,7 +1,5 @@
 """``PagedList`` behaves like a list, and keeps push and pop cheap however long a queue is."""
 
-from __future__ import annotations
-
 import gc
 import random
 from bisect import bisect_right

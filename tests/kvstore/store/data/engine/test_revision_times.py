@@ -1,7 +1,5 @@
 """Estimating the time of a change from its revision."""
 
-from __future__ import annotations
-
 from random import Random
 
 from kvstore.store.data.engine import lru_lfu_tracking

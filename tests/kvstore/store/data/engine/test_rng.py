@@ -1,7 +1,5 @@
 """Random sampling is uniform, and gives the same result on every node."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import combinations
 

@@ -1,7 +1,5 @@
 """Timestamps are unique, as applications use them for ids, and stay close to the clock."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """The key table and its expiry index behave like a dict, and no operation visits all keys."""
 
-from __future__ import annotations
-
 import gc
 from contextlib import nullcontext
 from pathlib import Path

@@ -1,7 +1,5 @@
 """SCAN and RANDOMKEY: no key is missed, whatever changes and whichever node answers."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from unittest.mock import patch

@@ -4,8 +4,6 @@
 find the job in the stored data. Job 0 keeps its worker busy until the file ``LEDGER.go`` exists.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Celery jobs for ``test_full_cluster.py``. ``ACKS_LATE`` turns on late acknowledgment."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Dramatiq jobs for ``test_full_cluster.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import dramatiq

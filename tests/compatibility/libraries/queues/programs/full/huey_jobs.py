@@ -1,7 +1,5 @@
 """Huey jobs for ``test_full_cluster.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from huey import RedisHuey

@@ -1,7 +1,5 @@
 """RQ jobs for ``test_full_cluster.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import timedelta
 
