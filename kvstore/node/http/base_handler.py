@@ -302,6 +302,8 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
             lines.append(f"Content-Length: {size_bytes}")
         if status == HTTPStatus.UNAUTHORIZED:
             lines.append('WWW-Authenticate: Basic realm="kv", charset="UTF-8"')
+        if status == HTTPStatus.METHOD_NOT_ALLOWED:
+            lines.append("Allow: POST")
         if content_type.startswith("text/html"):
             lines += _PAGE_HEADERS
         lines += ("Connection: close",) if self.close_connection else _KEEP_ALIVE_HEADERS

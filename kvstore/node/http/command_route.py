@@ -47,6 +47,7 @@ from raft.util.json_input import parse_json
 
 BODY_DIGITS_MAX: Final = 6  # the most digits of Content-Length, so a body is under 1 MB
 WHOLE_REPLY_BYTES_MAX: Final = 1024 * 1024  # a longer reply is converted piece by piece
+_BODY_ADVICE: Final = 'Send a JSON list of strings, such as ["EXPIRE", "city", "60"]'
 
 
 def handle(request: BaseHttpHandler, query: str) -> None:
@@ -114,12 +115,14 @@ def _read_body(request: BaseHttpHandler) -> bytes:
         raise HttpError(HTTPStatus.FORBIDDEN, "a page of another site may not ask this")
     content_type = request.head.headers.get("content-type", "").partition(";")[0]
     if content_type.strip().lower() != "application/json":
-        raise HttpError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "send JSON: a list of strings")
+        text = "a command needs the header Content-Type: application/json"
+        raise HttpError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, text)
     size = request.head.headers.get("content-length", "")
     if not (size.isascii() and size.isdigit()):
         raise HttpError(HTTPStatus.LENGTH_REQUIRED, "Content-Length header is required")
     if len(size) > BODY_DIGITS_MAX:
-        raise HttpError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, "the request is too long")
+        text = "a command over HTTP must be under 1 MB. Send a longer one with a Redis client"
+        raise HttpError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, text)
     if request.head.headers.get("expect", "").lower() == "100-continue":
         # Without this interim response, curl waits for a second before it sends the body.
         request.wfile.write(b"HTTP/1.1 100 Continue\r\n\r\n")
@@ -130,13 +133,15 @@ def _parse_argv(body: bytes) -> list[bytes]:
     try:
         args = parse_json(body)
         if not args or not isinstance(args, list) or not all(isinstance(w, str) for w in args):
-            raise ValueError("send a list of strings")
+            raise HttpError(HTTPStatus.BAD_REQUEST, f"the body is not a command. {_BODY_ADVICE}")
         argv = [arg.encode("utf-8", "surrogateescape") for arg in args]
     except ValueError as error:
-        raise HttpError(HTTPStatus.BAD_REQUEST, f"no request: {error}") from None
+        text = f"the body can't be read: {error}. {_BODY_ADVICE}"
+        raise HttpError(HTTPStatus.BAD_REQUEST, text) from None
     spec = registry.SPECS_BY_NAME.get(argv[0].upper())
     if spec is not None and not spec.is_for_store and spec.name != "CONFIG":
-        raise HttpError(HTTPStatus.BAD_REQUEST, f"{spec.name} is not for this page")
+        text = f"{spec.name} is not available over HTTP. Send it with a Redis client"
+        raise HttpError(HTTPStatus.BAD_REQUEST, text)
     return argv
 
 

@@ -175,6 +175,7 @@ class _Router(BaseHttpHandler):
             "/troubleshooting": lambda: troubleshooting_route.handle(self, query),
             "/backup": self._serve_backup,
             "/changes": lambda: changes_route.handle(self, query),
+            "/command": self._require_post,
             "/keys": lambda: keys_route.handle(self, query),
             "/memory": lambda: memory_route.handle(self, query),
             "/": self._serve_page,
@@ -196,6 +197,9 @@ class _Router(BaseHttpHandler):
 
     def _not_found(self) -> None:
         raise HttpError(HTTPStatus.NOT_FOUND, "there is no such page. Start at /")
+
+    def _require_post(self) -> None:
+        raise HttpError(HTTPStatus.METHOD_NOT_ALLOWED, "send a command with POST")
 
     # ---- No login needed ----
 

@@ -188,6 +188,27 @@ def test_invalid_http_command_gets_the_same_error_as_over_resp(
     assert json.loads(text) == {"status": "ERROR", "code": "BAD_REQUEST", "message": message}
 
 
+@pytest.mark.parametrize(
+    ("body", "content_type", "status", "advice"),
+    [
+        (None, "", 405, "with POST"),
+        ('["GET", "k"]', "text/plain", 415, "Content-Type: application/json"),
+        (" " * 1_000_000, "application/json", 413, "under 1 MB"),
+        ("GET k", "application/json", 400, "(char 0). Send a JSON list of strings"),
+        ('["EXPIRE", "k", 60]', "application/json", 400, '["EXPIRE", "city", "60"]'),
+        ('["PING"]', "application/json", 400, "PING is not available over HTTP"),
+    ],
+    ids=["GET", "content type", "too long", "not JSON", "number", "not about keys"],
+)
+def test_refused_http_command_says_what_to_change(
+    port: HttpServer, body: str | None, content_type: str, status: int, advice: str
+) -> None:
+    found, text = answer(port, "/command", body, {"Content-Type": content_type})
+
+    assert found == status
+    assert advice in text
+
+
 def test_http_client_gets_its_response_despite_unread_request_bytes(
     port: HttpServer,
 ) -> None:
