@@ -156,7 +156,7 @@ def load(
                 f"Warning: {path} may lack writes that only the append-only file {log.path} has. If Redis ran "
                 f"with appendonly yes, {rdb_file_reader.AOF_IMPORT_ADVICE}."
             )
-        position, digest = _seek_to_checkpoint(file, path, saved, report)
+        position, digest = _seek_to_checkpoint(file, path, saved, report, is_dump=is_dump)
         is_resumed = position is saved and (saved.is_begun or saved.offset > 0)
         read_keys = partial(_keys_of_file, path, key_field, client.database)
         # A dump has each key only once.
@@ -281,7 +281,7 @@ def _translate_rdb_errors(path: Path, position: LoadPosition) -> Iterator[None]:
 
 
 def _seek_to_checkpoint(
-    file: BinaryIO, path: Path, saved: LoadPosition, report: Printer
+    file: BinaryIO, path: Path, saved: LoadPosition, report: Printer, *, is_dump: bool
 ) -> tuple[LoadPosition, blake2b]:
     """Seek to the checkpoint if the file is unchanged up to there, or else to the beginning.
 
@@ -292,7 +292,7 @@ def _seek_to_checkpoint(
         digest.update(data)
     if not saved.offset or digest.hexdigest() == saved.digest:
         if saved.lines:
-            report(f"Resuming after line {saved.lines:,} of {path}.")
+            report(f"Resuming after {'key' if is_dump else 'line'} {saved.lines:,} of {path}.")
         return saved, digest
     report(f"{path} has changed since it was loaded in part: loading from the beginning.")
     file.seek(0)

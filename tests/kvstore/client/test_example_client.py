@@ -1014,11 +1014,13 @@ def test_resumed_import_does_not_put_keys_into_the_wrong_database(
         if str(text).startswith("second"):
             raise KeyboardInterrupt
 
+    output: list[str] = []
     with KVStoreClient(cluster.addresses) as client:
         with pytest.raises(KeyboardInterrupt):
             load_file(client, dump, None, stop)
-        load_file(client, dump, None, lambda _: None)
+        load_file(client, dump, None, output.append)
 
+    assert output[0] == f"Resuming after key 1 of {dump}."
     assert len(cluster.store) == 0
 
 
