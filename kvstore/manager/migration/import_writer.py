@@ -7,7 +7,8 @@ Rule 2: a key changes in one step. A large value is built under another name, an
 
 Rule 3: each batch is one transaction, which first and last writes a helper key, the *receipt*. The
 versions of the keys that it has written lie between those of the two receipts. So an import that
-was killed before it got the reply can tell later which keys are its own.
+was killed before it got the reply can tell later which keys are its own. MRESTORE sets all its keys
+or none, so there the first receipt is one of those keys.
 """
 
 import secrets
@@ -132,16 +133,19 @@ class ImportWriter:
             )
             fields = cast("list[bytes]", self._client.execute("HGETALL", self._last_receipt))
             groups = dict(zip(fields[::2], fields[1::2], strict=True))
-            # If the transaction wrote nothing, a missing key was not deleted here afterwards.
-            has_written = last != first + 1
             for (key, row), version in zip(pending.items(), versions, strict=True):
-                if first < version < last:
+                if first <= version < last:
                     found[key] = row._replace(
                         version=version, groups=groups.get(b"groups of " + key, b"")
                     )
-                elif has_written and (not version or (version > last and row.digest)):
+                elif (version > last and row.digest) or not (version or self._has_expired(key)):
                     found[key] = row._replace(version=NOT_OURS)
         self._record.record_imported(self._database, found)
+
+    def _has_expired(self, key: bytes) -> bool:
+        """Return whether the key's last imported value has expired, which fails a write to it."""
+        last = self._record.load(self._database, [key]).get(key, _NOT_IMPORTED)
+        return is_expiring(last.expires_ms)
 
     def read_versions(self, keys: Sequence[bytes]) -> list[int]:
         """Return each key's version here, or 0 if it is missing. Raises KVError."""
@@ -238,9 +242,10 @@ class ImportWriter:
             return []
         rows = {key: writes[key].to_record() for key in packed}
         versions = [writes[key].last.version for key in packed]
-        options: Sequence[str | int] = ("VERSIONS", *versions) if any(versions) else ()
+        options: Sequence[str | int] = ("VERSIONS", 0, *versions) if any(versions) else ()
+        receipt = {self._first_receipt: pack_value(self._record_pending(rows), 0)}
         try:
-            (version,) = self._execute(rows, [request_to_set_all(packed, *options)])
+            (version,) = self._execute(request_to_set_all(receipt | packed, *options))
         except BULK_REFUSALS:
             return []
         if not (version and isinstance(version, int)):
@@ -279,7 +284,8 @@ class ImportWriter:
         requests = {
             key: self._build_requests(key, write, is_staged) for key, write in writes.items()
         }
-        replies = iter(self._execute(rows, [*chain.from_iterable(requests.values())]))
+        receipt = "SET", self._first_receipt, self._record_pending(rows)
+        replies = iter(self._execute(receipt, *chain.from_iterable(requests.values()))[1:])
         outcomes = {
             key: _parse_outcome(*islice(replies, len(own))) for key, own in requests.items()
         }
@@ -317,19 +323,20 @@ class ImportWriter:
             )
         ]
 
-    def _execute(
-        self, rows: Mapping[bytes, ImportedKey], requests: Sequence[Request]
-    ) -> list[Reply]:
-        """Record ``rows`` as pending, and execute the requests between the two receipts."""
+    def _record_pending(self, rows: Mapping[bytes, ImportedKey]) -> bytes:
+        """Record ``rows`` as pending, and return the value of their first receipt."""
         batch = secrets.token_hex(8).encode()
         self._record.record_pending(self._database, batch, rows)
+        return batch
+
+    def _execute(self, *requests: Request) -> list[Reply]:
+        """Execute the requests as a transaction. The first of them must write the first receipt."""
         try:
             return self._client.execute_transaction(
-                ("DEL", self._last_receipt),
-                ("SET", self._first_receipt, batch),
+                ("DEL", self._first_receipt, self._last_receipt),
                 *requests,
-                ("HSET", self._last_receipt, "batch", batch),
-            )[2:-1]
+                ("HSET", self._last_receipt, "done", ""),
+            )[1:-1]
         except BULK_REFUSALS:
             self._record.record_imported(self._database, {})
             raise

@@ -7,7 +7,7 @@ import socket
 import sqlite3
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
@@ -455,11 +455,17 @@ def test_second_import_brings_back_a_key_whose_ttl_was_extended_in_redis(
 
 
 @contextmanager
-def interrupted_transaction(monkeypatch: pytest.MonkeyPatch, *, is_written: bool) -> Iterator[None]:
+def interrupted_transaction(
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    is_written: bool,
+    before: Callable[[], object] = lambda: None,
+) -> Iterator[None]:
     """Stop an import at its first transaction, before it learns the outcome."""
     execute = KVStoreClient.execute_transaction
 
     def interrupt(*arguments: Any) -> None:
+        before()
         if is_written:
             execute(*arguments)
         raise KeyboardInterrupt
@@ -499,15 +505,55 @@ def test_resumed_import_keeps_writes_to_the_keys_of_its_last_transaction(
 def test_resumed_import_copies_the_keys_of_a_transaction_that_wrote_nothing(
     single: Cluster, source: redis.Redis, here: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Small keys are written together, and not at all if one of them exists."""
+    """Small keys are written together, and not at all if one of them exists.
+
+    The transaction still changes the store if it finds a key expired, and deletes it.
+    """
     source.mset({"a": "1", "b": "2", "taken": "3"})
     here.set("taken", "here")
-    with interrupted_transaction(monkeypatch, is_written=True):
+
+    def leave_expired_key() -> None:
+        here.set("b", "here", px=1)
+        eventually(lambda: not here.exists("b"), "the key has expired")
+
+    with interrupted_transaction(monkeypatch, is_written=True, before=leave_expired_key):
         run_import(single, source, force=True)
 
     assert "1 key could not be copied" in run_import(single, source)
 
-    assert here.exists("a", "b") == 2
+    assert here.mget("a", "b") == [b"1", b"2"]
+
+
+def test_resumed_import_keeps_the_deletion_of_all_keys_of_its_last_transaction(
+    single: Cluster, source: redis.Redis, here: redis.Redis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source.mset({"a": "1", "b": "2"})
+    with interrupted_transaction(monkeypatch, is_written=True):
+        run_import(single, source)
+    assert here.delete("a", "b") == 2
+    source.set("new", "3")
+
+    assert run_import(single, source).startswith("1 key came")
+
+    assert not here.exists("a", "b")
+
+
+def test_resumed_import_brings_back_a_key_whose_ttl_was_extended_in_redis(
+    single: Cluster, source: redis.Redis, here: redis.Redis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first transaction expects the imported version of the key, and so writes only the other."""
+    source.set("stays", "x")
+    source.set("session", "old", ex=1)
+    run_import(single, source)
+    source.set("session", "new", ex=3600)
+    source.set("other", "new")
+    eventually(lambda: not here.exists("session"), "the key has expired here")
+    with interrupted_transaction(monkeypatch, is_written=True):
+        run_import(single, source)
+
+    run_import(single, source)
+
+    assert here.mget("session", "other") == [b"new", b"new"]
 
 
 def test_second_import_updates_a_collection_that_is_too_large_for_dump(
