@@ -17,7 +17,6 @@ from kvstore.errors import (
     NotPrimaryError,
     OutOfMemoryError,
     StaleAdmissionError,
-    TooLargeError,
 )
 from kvstore.node.client_state.batch_session import precedes_write, tags_of
 from kvstore.node.client_state.client import Client
@@ -42,7 +41,7 @@ _WRITING_KINDS: Final = ("write", "script")
 # The store can refuse any write with these errors, whatever the command is.
 _REFUSALS: Final = (MovedAwayError, StaleAdmissionError)
 # With these errors, Raft or the store refuses a whole log entry. They are never a read's own reply.
-_ENTRY_REFUSALS: Final = (NoPrimaryError, NotPrimaryError, BusyError, NoSpaceError, TooLargeError)
+_ENTRY_REFUSALS: Final = (NoPrimaryError, NotPrimaryError, BusyError, NoSpaceError)
 _MULTI: Final = [b"MULTI"]
 _EXEC: Final = [b"EXEC"]
 # The placeholder result of a command that the client's thread has yet to run. Its type is

@@ -217,6 +217,19 @@ def test_transaction_that_exceeds_the_memory_does_not_fail_its_neighbors(server:
     client.expect("+OK +QUEUED +QUEUED *2 :3 :4")
 
 
+def test_read_with_too_large_a_reply_is_not_repeated_after_a_later_write(
+    server: TCPServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.store.data.basic_types.strings.VALUE_BYTES_MAX", 5)
+    client = RawClient(server)
+
+    client.send_lines("SET a 123", "MGET a a", "SET a 4")
+
+    client.expect("+OK")
+    assert client.file.readline().startswith(b"-ERR the values of one MGET")
+    client.expect("+OK")
+
+
 def test_reads_in_a_refused_entry_are_still_answered(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
