@@ -133,12 +133,11 @@ class ScriptWorker:
         raise MALFORMED_MESSAGE_ERRORS. ``on_wait`` is called periodically during a long batch, with
         the seconds that the current script has taken.
         """
-        step, since_s, cpu_s = _NO_STEP, time.monotonic(), 0.0
-        poll_s = since_s + _POLL_S
+        check_time = self._make_time_check(on_wait, script_s_max)
         self._poll_progress()  # discard progress reports left over from earlier scripts
         self._last_started = _NO_STEP
         try:
-            yield from self._send(now_ms, batch)
+            yield from self._send(now_ms, batch, check_time)
             while True:
                 yield self._pipe.fileno()
                 if self._pipe.read() > QUICK_BYTES_MAX:
@@ -152,40 +151,54 @@ class ScriptWorker:
                 # A PROGRESS message can earn the script more time. Handle it before ``on_wait``
                 # below decides whether to kill the script.
                 if message and message[0][0] == b"PROGRESS":
-                    yield from self._send(now_ms, (yield from on_fetch(message[0])))
+                    yield from self._send(now_ms, (yield from on_fetch(message[0])), check_time)
                     message = ()
-                now_s = time.monotonic()
-                # Check the time limit regularly, even if the worker keeps sending queries.
-                if now_s >= poll_s:
-                    poll_s = now_s + _POLL_S
-                    if step != self._poll_progress():
-                        step, since_s, cpu_s = self._last_started, now_s, self._cpu_time_s()
-                    took_s = now_s - since_s
-                    if step == _NO_STEP and took_s > START_S_MAX:
-                        self.kill(f"the script worker took more than {START_S_MAX:g} s to start")
-                    elif step != _NO_STEP and (
-                        self._cpu_time_s() - cpu_s > script_s_max
-                        or took_s > _WALL_TIME_FACTOR * script_s_max
-                    ):
-                        self.kill(
-                            f"the script took more than {script_s_max:g} s "
-                            "(CONFIG SET busy-reply-threshold MILLISECONDS allows more). "
-                            f"{_FLUSH_ADVICE}"
-                        )
-                    else:
-                        on_wait(0.0 if step == _NO_STEP else took_s)
+                check_time()  # even if the worker keeps sending queries
                 if message:
                     # The worker asks for something, such as a key. See
                     # ``ScriptScheduler._answer_query``.
-                    yield from self._send(now_ms, (yield from on_fetch(message[0])))
+                    yield from self._send(now_ms, (yield from on_fetch(message[0])), check_time)
         except (PipeError, *MALFORMED_MESSAGE_ERRORS) as error:
             yield MAY_BLOCK
             raise self._close_after_error(error) from None
 
-    def _send(self, now_ms: int, message: Sequence[Argv]) -> Task[None]:
+    def _make_time_check(
+        self, on_wait: Callable[[float], None], script_s_max: float
+    ) -> Callable[[], None]:
+        """Return a function that enforces a new batch's time limits, at most every _POLL_S."""
+        step, since_s, cpu_s = _NO_STEP, time.monotonic(), 0.0
+        poll_s = since_s + _POLL_S
+
+        def check_time() -> None:
+            nonlocal step, since_s, cpu_s, poll_s
+            if (now_s := time.monotonic()) < poll_s:
+                return
+            poll_s = now_s + _POLL_S
+            if step != self._poll_progress():
+                step, since_s, cpu_s = self._last_started, now_s, self._cpu_time_s()
+            took_s = now_s - since_s
+            if step == _NO_STEP and took_s > START_S_MAX:
+                self.kill(f"the script worker took more than {START_S_MAX:g} s to start")
+            elif step != _NO_STEP and (
+                self._cpu_time_s() - cpu_s > script_s_max
+                or took_s > _WALL_TIME_FACTOR * script_s_max
+            ):
+                self.kill(
+                    f"the script took more than {script_s_max:g} s "
+                    "(CONFIG SET busy-reply-threshold MILLISECONDS allows more). "
+                    f"{_FLUSH_ADVICE}"
+                )
+            else:
+                on_wait(0.0 if step == _NO_STEP else took_s)
+
+        return check_time
+
+    def _send(
+        self, now_ms: int, message: Sequence[Argv], on_stall: Callable[[], None]
+    ) -> Task[None]:
         if rest := self._pipe.start_send(now_ms, message):
             yield MAY_BLOCK
-            self._pipe.finish_send(rest, START_S_MAX)
+            self._pipe.finish_send(rest, on_stall)
 
     def _cpu_time_s(self) -> float:
         """Return the worker's CPU time on Linux, and monotonic time elsewhere."""

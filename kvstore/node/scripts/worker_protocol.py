@@ -88,7 +88,7 @@ since the batch began. That ends the batch.
 import select
 import socket
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -100,10 +100,10 @@ from kvstore.store.state.entry_payload import (
     encoded_argvs_bytes,
 )
 from raft.transport.sockets import SocketReader, send_nonblocking
-from raft.util.clock import RealDeadline
 
 _LENGTH: Final = struct.Struct(">Q")
 _PIECE_BYTES: Final = 256 * 1024  # how much of a long message is sent or received at once
+_STALL_S: Final = 0.1
 
 
 class ScriptBatchHeader(NamedTuple):
@@ -251,13 +251,23 @@ class WorkerPipe:
 
     # ---- Blocking ----
 
-    def finish_send(self, rest: Iterable[bytes], timeout_s: float | None = None) -> None:
-        """Send what ``start_send`` has left. Raises PipeError, also after ``timeout_s``."""
-        deadline = None if timeout_s is None else RealDeadline(timeout_s)
+    def finish_send(
+        self, rest: Iterable[bytes], on_stall: Callable[[], None] = lambda: None
+    ) -> None:
+        """Send what ``start_send`` has left. Raises PipeError.
+
+        ``on_stall`` is called regularly while the other side reads nothing.
+        """
         try:
+            self._sock.settimeout(_STALL_S)
             for piece in rest:
-                self._sock.settimeout(deadline.left_s if deadline else None)
-                self._sock.sendall(piece)
+                sent = 0
+                while sent < len(piece):
+                    try:
+                        sent += self._sock.send(memoryview(piece)[sent:])
+                    except TimeoutError:
+                        on_stall()
+            self._sock.settimeout(None)  # Otherwise ``read`` could wait.
         except OSError as error:
             raise PipeError(str(error)) from None
 

@@ -438,6 +438,24 @@ def test_script_does_not_time_out_while_its_process_is_suspended(
         assert slow.result() == 1
 
 
+@pytest.mark.usefixtures("real_time")
+def test_large_request_to_a_suspended_worker_does_not_block_writes_and_can_be_killed(
+    connect: Connect, server: TCPServer
+) -> None:
+    scripts = server.service.scripts
+    assert connect().eval("return 1", 0) == 1  # make sure that the worker has started
+    assert scripts._worker is not None
+    scripts._worker._process.send_signal(signal.SIGSTOP)
+    with ThreadPoolExecutor(1) as threads:
+        stuck = threads.submit(connect().eval, "return 1", 0, b"x" * 3_000_000)
+        eventually(lambda: scripts._is_busy, "it takes long")
+
+        assert connect().set("key", 1)
+        assert connect().script_kill()
+        with pytest.raises(redis.ResponseError, match="killed by user"):
+            stuck.result()
+
+
 @pytest.mark.parametrize(("threshold_ms", "seconds"), [(10, 5), (60_000, 60), (0, math.inf)])
 def test_configuration_can_raise_the_script_time_limit_but_not_lower_it(
     connect: Connect, server: TCPServer, threshold_ms: int, seconds: float

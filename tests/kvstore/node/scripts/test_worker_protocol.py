@@ -18,6 +18,16 @@ def test_options_sent_to_the_lua_process_are_decoded_unchanged(flag):
     assert ScriptBatchHeader.decode(header.encode()) == header
 
 
+def test_read_does_not_wait_after_a_long_send(monkeypatch):
+    """Without the C library, the pipe uses Python's ``recv``, which obeys the socket's timeout."""
+    monkeypatch.setattr("raft.util.libc._libc_recv", None)
+    ours, theirs = socket.socketpair()
+    with closing(WorkerPipe(ours, 0)) as pipe, theirs:
+        pipe.finish_send([b"rest"])
+
+        assert pipe.read() == 0
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "message",
