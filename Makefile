@@ -44,7 +44,7 @@ exhaustive:  ## all tests that CI leaves out; run it before a release
 	$(PYTHON) -m pytest -v --no-loadscope-reorder -m "(slow or proof or cluster) and not acceptance and exhaustive"
 
 SEED ?= 1
-races:  ## the fast tests while threads stall at random lines; SEED=2 for others; needs Python 3.12
+races:  ## the fast tests while threads stall at random lines; SEED=2 for others
 	$(PYTHON) -m pytest -p tests.support.stalls --stall-seed $(SEED) -n 10 --dist worksteal -m "not (slow or proof or cluster)"
 
 mutants:  ## do CI's tests notice stores that are broken on purpose?

@@ -1,7 +1,7 @@
 # One node in a container. deploy/README.md ("Docker") builds and starts it.
 # Its command is a node's flags, a command line of redis-server, or another program, such as kv-proxy.
 # Podman keeps the HEALTHCHECK only with "podman build --format docker".
-FROM python:3.13-slim
+FROM python:3.15-slim
 LABEL org.opencontainers.image.title="KV Store" \
       org.opencontainers.image.description="A replicated key-value store with Redis' protocol" \
       org.opencontainers.image.licenses="MIT"

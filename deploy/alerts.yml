@@ -153,7 +153,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.member }} has the problem {{ $labels.code }}"
-          description: "Its Python lacks a package, perhaps after an upgrade of the system. Create its virtual environment again, install requirements.txt and lupa there, and restart the node."
+          description: "Its Python lacks a package, perhaps after an upgrade of the system. Create its virtual environment again, install requirements.txt there, and restart the node."
       - alert: BackupFailed
         expr: max by (job, namespace, code, member) (kv_problem{code=~"BACKUP_FAILS|BACKUP_COPY_FAILS"})
         for: 5m

@@ -29,6 +29,9 @@ Usage: nodes.sh COMMAND ARGUMENTS
 install, configure and the restores give every HOST the same kv-store.toml, in
 place of its own. They refuse a witness or learner that would lose its role.
 
+install and upgrade create a virtual environment with the HOST's python3.15,
+unless the HOST has one that can run the code.
+
 kv-cluster must be on the PATH, with the variables for the cluster's password
 and TLS. Run install, configure and the restores in the directory that has
 kv-store.toml. After step 1 of docs/PRODUCTION.md, ". ~/kv/env" does all that.
@@ -40,6 +43,7 @@ END_OF_TEXT
 
 CLONE=$(dirname "$(dirname "$(realpath "$0")")")
 PORT=6379
+PYTHON=python3.15
 # After each round of a wait, the script says what is missing. It gives up after so many rounds without progress.
 ROUND_S=10
 STALLED_ROUNDS_MAX=60
@@ -78,6 +82,16 @@ need_same_roles() {  # HOST...
 need_commit() {
     git -C "$CLONE" cat-file -e "$1:./kv_store_server.py" 2>/dev/null ||
         fail "$CLONE has no commit $1 of KV Store. Run this script from a git clone that has it."
+}
+
+need_python() {  # HOST
+    # The node does not run as root, and its unit hides the home directories.
+    run_on "$1" "
+        python=\$($PYTHON -c 'import sys; print(sys.executable)')
+        if { echo \$python; realpath \$python; } | grep -E '^/(home|root)/' >&2; then exit 1; fi
+        runuser -u nobody -- \$python -I -c 'import ctypes, ensurepip, sqlite3, ssl'
+    " || fail "found no usable $PYTHON on $1, so no node was stopped. Install it with its modules" \
+        "venv, ctypes, sqlite3 and ssl, for all users, on root's PATH, and outside /home and /root."
 }
 
 need_supported_version() {  # HOST...
@@ -123,17 +137,41 @@ stage_code() {  # HOST COMMIT
 }
 
 prepare_code() {  # HOST
+    # The import fails if the virtual environment is missing or broken, or if its Python is too old for the code.
+    if run_on "$1" "cd /opt/kv-store/next; ../.venv/bin/python -B -c 'import kvstore'" 2>/dev/null; then
+        run_on "$1" "cd /opt/kv-store; .venv/bin/pip install -q -r next/requirements.txt" || return
+    else
+        stage_environment "$1" || return
+    fi
     # The node may not write to its code, so without bytecode each start would compile all of it.
+    run_on "$1" "cd /opt/kv-store; $(find_python next) -m compileall -q next/kvstore next/raft"
+}
+
+stage_environment() {  # HOST
+    # The node keeps its old environment until it stops. Programs such as pip name their directory, so they get
+    # the final one now. The requirements of older releases leave lupa out on this Python.
+    need_python "$1"
+    echo "Installing a virtual environment of $PYTHON on $1."
     run_on "$1" "
         cd /opt/kv-store
-        .venv/bin/pip install -q -r next/requirements.txt
-        .venv/bin/python -m compileall -q next/kvstore next/raft
+        $PYTHON -m venv next/.venv
+        next/.venv/bin/pip install -q -r next/requirements.txt lupa
+        find next/.venv/bin -type f -exec sed -i 's|/next/[.]venv|/.venv|g' {} +
     "
+}
+
+find_python() {  # CODE_DIRECTORY
+    # This prints shell code for the node's machine, which prefers the environment that was staged with the code.
+    echo "\$([ -d $1/.venv ] && echo $1 || echo .)/.venv/bin/python"
 }
 
 switch_code() {  # HOST
     # Leftover modules would hide the right ones. The bytecode is valid only while the files keep their times.
-    run_on "$1" "cd /opt/kv-store; rm -rf kvstore raft; cp -a next/. .; rm -rf next"
+    run_on "$1" "
+        cd /opt/kv-store
+        if [ -d next/.venv ]; then rm -rf .venv; mv next/.venv .; fi
+        rm -rf kvstore raft; cp -a next/. .; rm -rf next
+    "
 }
 
 check_settings() {  # HOST CODE_DIRECTORY SETTINGS_FILE
@@ -142,7 +180,7 @@ check_settings() {  # HOST CODE_DIRECTORY SETTINGS_FILE
         cd /opt/kv-store
         if [ -e $3 ] && grep -rqs --include='*.py' -e --check-config $2/kvstore; then
             systemd-run --quiet --scope --property=TasksMax=infinity \
-                runuser -u kv-store -- .venv/bin/python $2/kv_store_server.py --check-config \
+                runuser -u kv-store -- $(find_python "$2") $2/kv_store_server.py --check-config \
                 --config $3 --data-dir /var/lib/kv-store
         else
             echo 'The settings of $1 are not checked: it has no $3, or this version has no such check.'
@@ -227,12 +265,14 @@ install_nodes() {  # HOST...
     done
     need_same_roles "$@"
     for host; do
+        need_python "$host"
+    done
+    for host; do
         stage_code "$host" HEAD || fail "could not copy the code to $host."
         echo "Installing the packages on $host."
         run_on "$host" "
             apt-get update
-            apt-get install -y python3-venv rclone
-            python3 -m venv /opt/kv-store/.venv
+            apt-get install -y rclone
             getent passwd kv-store >/dev/null ||
                 useradd --system --home-dir /var/lib/kv-store --shell /usr/sbin/nologin kv-store
             install -d -m 700 /etc/kv-store
@@ -273,7 +313,7 @@ upgrade() {  # COMMIT HOST...
             fail "could not install $commit on $host, so no node was restarted."
         check_settings "$host" next /etc/kv-store.toml ||
             fail "$commit refuses the settings of $host, so no node was restarted. Correct them first." \
-                "The packages of its requirements.txt are already installed there."
+                "The packages of its requirements.txt may already be installed there."
     done
     if (($# > 1)) && ! is_any_running "$@"; then
         upgrade_stopped_nodes "$commit" "$@"

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 SSH_PORT: Final = 22
+PYTHON: Final = "python3.15"
 PROGRAMS: Final = Path("/usr/local/sbin")
 SITE_PACKAGES: Final = Path("/python/packages")  # the packages of the Python that runs the tests
 UNITS: Final = Path("/run/units")  # each running service's pid, and its log
@@ -26,7 +27,7 @@ def init(name: str) -> None:
     """Serve ``ssh`` and reap orphans, until the test closes the standard input."""
     socket.sethostname(name)
     UNITS.mkdir()
-    for program in ("apt-get", "journalctl", "python3", "scp", "ssh", "systemctl", "systemd-run"):
+    for program in ("apt-get", "journalctl", PYTHON, "scp", "ssh", "systemctl", "systemd-run"):
         (PROGRAMS / program).symlink_to("stand-ins")
     listener = socket.create_server(("0.0.0.0", SSH_PORT))
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
@@ -96,12 +97,12 @@ def apt_get(*arguments: str) -> None:
         subprocess.run(["useradd", "--system", "prometheus"], stderr=subprocess.DEVNULL)
 
 
-def python3(*arguments: str) -> None:
+def python(*arguments: str) -> None:
     """Run the real Python, but give a new virtual environment the stand-in for pip."""
     if arguments[:2] != ("-m", "venv"):
         os.execv(sys.executable, [sys.executable, *arguments])
     subprocess.run([sys.executable, "-S", *arguments, "--without-pip"], check=True)
-    if not (pip := Path(arguments[2], "bin/pip")).exists():
+    if not (pip := Path(arguments[-1], "bin/pip")).exists():
         pip.symlink_to(PROGRAMS / "stand-ins")
 
 
@@ -114,7 +115,7 @@ def pip(*arguments: str) -> None:
     if "--no-deps" not in arguments:
         (packages / "requirements.pth").write_text(f"{SITE_PACKAGES}\n")
     match [each for each in arguments if each not in ("-q", "--no-deps")]:
-        case ["install", "-r", requirements]:
+        case ["install", "-r", requirements] | ["install", "-r", requirements, "lupa"]:
             assert Path(requirements).is_file(), requirements
         case ["install", directory]:
             project = Path(directory).resolve()
@@ -314,11 +315,9 @@ def promtool(*arguments: str) -> None:
 PARTS: Final[dict[str, Callable[..., None]]] = {
     "stand-ins": init,
     "apt-get": apt_get,
+    PYTHON: python,
     "systemd-run": systemd_run,
-    **{
-        each.__name__: each
-        for each in (journalctl, pip, promtool, python3, rclone, scp, ssh, systemctl)
-    },
+    **{each.__name__: each for each in (journalctl, pip, promtool, rclone, scp, ssh, systemctl)},
 }
 
 if __name__ == "__main__":

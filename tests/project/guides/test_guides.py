@@ -31,12 +31,14 @@ from tests.project.guides.pages import (
     GUIDES,
     OUTPUTS,
     PAGES_WITH_STEPS,
+    PRODUCTION,
     Step,
     comparable,
     steps,
     steps_with_outputs,
 )
 from tests.project.guides.reader import (
+    NODES,
     OS_UPGRADE,
     STORIES,
     Reader,
@@ -48,7 +50,8 @@ from tests.project.guides.reader import (
 # What the CHANGELOG tells the readers of the last release's guides to change in their commands.
 UPGRADE_STEPS: Final = {
     "--nodes 1 --base-port 7000\n    redis-cli": "--nodes 1 --base-port 7000 -- --password-file "
-    "~/kv/nodes/password\n    REDISCLI_AUTH=$(tail -n 1 ~/kv/nodes/password) redis-cli"
+    "~/kv/nodes/password\n    REDISCLI_AUTH=$(tail -n 1 ~/kv/nodes/password) redis-cli",
+    "python3 -m venv": "python3.15 -m venv",
 }
 
 
@@ -99,6 +102,37 @@ def test_commands_in_the_guides_of_the_last_release_still_work(
     reader.set_up_production()
 
     STORIES[story](reader)
+
+
+@pytest.mark.cluster
+def test_upgrade_replaces_an_environment_that_cannot_run_the_code(reader: Reader):
+    reader.add("admin", *NODES)
+    numbered = (step.section for step in steps(PRODUCTION) if step.section[0] in "1234")
+    reader.follow(*dict.fromkeys(numbered))
+    on, upgrade = reader.machines.check, "~/kv-store/deploy/nodes.sh upgrade HEAD 10.0.0.1 10.0.0.2"
+    # Like an old Python, this one serves the running node, but can't import the new code.
+    old_python = b'#!/bin/sh\n[ "$3" != "import kvstore" ] && exec "${0}3" "$@"\n'
+    for name in ("kv1", "kv2"):
+        on(name, "cd /opt/kv-store/.venv/bin; cat > old; chmod +x old; mv old python", old_python)
+    untouched = "cat /run/units/kv-store.pid; stat -c %i /opt/kv-store/.venv/bin/python"
+    before = on("kv1", untouched)
+    # A Python in a home directory works in a shell, but the unit would hide it.
+    on("kv2", "mkdir /home/ada && ln -s /python/base/bin/python3 /home/ada/python3.15")
+    on("kv2", "cd /usr/local/sbin && mv python3.15 /tmp")
+    on("kv2", """echo 'exec /home/ada/python3.15 "$@"' > python3.15; chmod +x python3.15""")
+
+    status, output = reader.machines.run("admin", upgrade)
+
+    assert status == 1 and "found no usable python3.15 on 10.0.0.2" in output
+    assert on("kv1", untouched) == before
+
+    on("kv2", "mv /tmp/python3.15 .")
+    on("admin", upgrade)
+
+    for name in ("kv1", "kv2"):
+        on(name, "cd /opt/kv-store; .venv/bin/python -B -c 'import kvstore'")
+        on(name, ".venv/bin/python -c 'import lupa'")
+        assert "/next/" not in on(name, "cat /opt/kv-store/.venv/bin/activate")
 
 
 def test_every_code_block_in_the_guides_is_a_runnable_step_or_its_output():

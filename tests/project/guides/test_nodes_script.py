@@ -69,6 +69,7 @@ def test_deploy_script_rejects_invalid_arguments_with_a_usage_message(admin: Pat
     ("arguments", "failing", "error", "never_called"),
     [
         ("install one two", "no call", "two has no certificate", "ssh"),
+        ("install one", "python3.15", "no usable python3.15 on one", "mkdir"),
         (
             "configure one two",
             "--check-config",
@@ -81,6 +82,7 @@ def test_deploy_script_rejects_invalid_arguments_with_a_usage_message(admin: Pat
         ("upgrade HEAD one two", "root@two", "no node was restarted", "systemctl stop"),
         ("upgrade typo one", "cat-file", "no commit typo", "ssh"),
         ("upgrade HEAD one", " archive ", "could not install", "rm -rf"),
+        ("upgrade HEAD one two", "python", "no usable python3.15 on one", "pip install"),
         ("upgrade HEAD one two", "pip install", "could not install", "systemctl stop"),
         ("upgrade HEAD one two", "--wait --timeout", "name one first", "two set -e; systemctl"),
         ("restore a.kv one two", "verify", "not an intact backup", "ssh"),

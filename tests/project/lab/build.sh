@@ -40,6 +40,8 @@ install_debian() {  # DIRECTORY SUITE PACKAGES
     printf '[global]\nno-index = true\nfind-links = http://%s/wheels/\ntrusted-host = %s\n' $HOST $HOST > "$1/etc/pip.conf"
     echo '127.0.0.1 localhost' > "$1/etc/hosts"
     : > "$1/etc/resolv.conf"
+    cp -a python "$1/opt/"
+    ln -s /opt/python/bin/python3.15 "$1/usr/local/bin/"
 }
 
 write() {  # PATH_IN_THE_GUEST
@@ -153,16 +155,20 @@ echo "Step 1 of 5: programs from conda-forge." >&3
 micromamba create -q -y -p "$PWD/programs" -c conda-forge \
     kubernetes-server=1.34 kubernetes-client=1.34 kubernetes-helm docker-compose etcd coredns rclone
 
+# Debian 12 and 13 have no Python 3.15. The guests and the images get this one, in /opt/python.
+micromamba create -q -y -p "$PWD/python" --relocate-prefix /opt/python -c conda-forge python=3.15 pip
+
 echo "Step 2 of 5: packages of Debian 12 and 13, and wheels." >&3
 download_packages bookworm $SYSTEM $OF_THE_MANUAL $CONTAINERS prometheus redis-server docker-registry
 download_packages trixie $SYSTEM $OF_THE_MANUAL $IMAGE tini redis-server
 dpkg-deb --fsys-tarfile public/pool/bookworm/docker-registry_*.deb | tar -x -C programs --strip-components 2 ./usr/bin
-for python in 3.11 3.13; do
+# Earlier releases run on Debian's Pythons.
+for python in 3.11 3.13 3.15; do
     python3 -m pip download -q -d public/wheels --python-version $python --only-binary :all: \
-        --platform=manylinux{_2_34,_2_28,2014}_x86_64 -r "$1" 'setuptools>=77' wheel
+        --platform=manylinux{_2_34,_2_28,2014}_x86_64 -r "$1" 'setuptools>=84' wheel
 done
 
-echo "Step 3 of 5: Debian 13 with Python 3.13, in place of the image python:3.13-slim." >&3
+echo "Step 3 of 5: Debian 13, in place of the images python:3.13-slim and python:3.15-slim." >&3
 install_debian image trixie "$IMAGE"
 rm image/usr/lib/python3.13/EXTERNALLY-MANAGED
 tar -C image -cf public/python.tar .
@@ -180,4 +186,4 @@ prepare_machine
 prepare_docker
 prepare_kubelet
 mke2fs -q -t ext4 -d root containers.img 32G
-rm -r root image apt
+rm -r root image apt python

@@ -27,7 +27,8 @@ VOLUMES_PER_WORKER = 100
 OLD_IMAGES = ("0.9.0", LAST_RELEASE)
 # Dockerfile fragments for stand-ins of public images, which the lab can't download.
 SUBSTITUTES = {
-    "library/python:3.13-slim": "",
+    "library/python:3.15-slim": "ENV PATH=/opt/python/bin:/usr/local/bin:/usr/sbin:/usr/bin",
+    "library/python:3.13-slim": "",  # for OLD_IMAGES
     "library/pause:latest": 'ENTRYPOINT ["sleep", "infinity"]',
     "rclone/rclone:1.73.3": f"ADD http://{HOST}/rclone /usr/local/bin/\nRUN chmod 755 /usr/local/bin/*",
     "library/redis:8": """RUN useradd --uid 999 redis && install -d -o redis /data && apt-get update

@@ -224,14 +224,14 @@ def test_restore_brings_back_the_count_of_the_backup(operator):
 
 def test_debian_goes_from_12_to_13_under_a_node_and_a_proxy(operator):
     upgrade, repair_node, repair_proxy = (s for s in steps(CLUSTERING) if s.section == OS_UPGRADE)
-    counter, version = operator.start_counter(), "python3 -c 'import sys; print(sys.version)'"
+    counter, version = operator.start_counter(), "cat /etc/debian_version"
 
     operator.machines.reboot("kv2", upgrade.commands)
     operator.succeed(repair_node)
     operator.await_health()
     operator.on("admin", "kv-cluster failover 10.0.0.2-6379")
 
-    assert operator.on("kv2", version).startswith("3.13")
+    assert operator.on("kv2", version).startswith("13.")
     assert operator.ask("kv2", SCRIPT) == "42"
     assert operator.unit("kv2", "UnitFileState") == "enabled"
 
@@ -242,7 +242,7 @@ def test_debian_goes_from_12_to_13_under_a_node_and_a_proxy(operator):
     count = counter.finish()
     operator.machines.reboot("app")
 
-    assert operator.on("app", version).startswith("3.13")
+    assert operator.on("app", version).startswith("13.")
     assert operator.start_counter().finish() > count
 
 
@@ -262,6 +262,8 @@ def test_last_release_is_upgraded_and_rolled_back_under_the_new_unit(shared, mac
     new = operator.versions()[0]
 
     assert operator.versions() == [new, new, old] != [old] * 3
+    assert operator.on("kv1", "/opt/kv-store/.venv/bin/python -V").startswith("Python 3.15")
+    assert operator.on("kv3", "/opt/kv-store/.venv/bin/python -V").startswith("Python 3.11")
 
     operator.on("admin", "scp -q ~/kv-store/deploy/kv-store.service 10.0.0.3:/opt/kv-store/deploy/")
     for name in NODES:  # Any of them may be the one that makes backups.
@@ -294,9 +296,9 @@ def test_node_takes_the_place_of_redis_under_debians_unit(shared, machines_site)
     with closing(Machines(machines_site)) as machines:
         machines.add("kv1")
         on = partial(machines.check, "kv1")
-        on("apt-get update && apt-get install -y redis-server python3-venv")
+        on("apt-get update && apt-get install -y redis-server")
         on("mkdir /opt/kv-store && cd /opt/kv-store && tar -x", archive(working_tree()))
-        on("python3 -m venv .venv && .venv/bin/pip install -r requirements.txt")
+        on("python3.15 -m venv .venv && .venv/bin/pip install -r requirements.txt")
         count = count_on(machines, "kv1").finish()
 
         directory = "/etc/systemd/system/redis-server.service.d"
