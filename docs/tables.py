@@ -31,6 +31,7 @@ _PURPOSES: Final = {
     "packaging/": "A smaller distribution for pip, with only `kvstore.redis` and `kv-proxy`",
     "tests/": "All tests: [their map](../tests/README.md) explains each kind",
     ".gitignore": "What git ignores",
+    ".python-version": "The Python version, for pyenv and uv",
     "CHANGELOG.md": "What changed in each release, and how to upgrade",
     "CONTRIBUTING.md": "How to change the code",
     "LICENSE": "The MIT licence",
