@@ -300,7 +300,7 @@ class ScriptScheduler:
         ``call_server`` returns the encoded reply to a script's INFO or PUBSUB.
         """
         self._call_server, self._admission = call_server, admission
-        self._tasks.start("script-scheduler", self._on_stopped, on_fatal)
+        self._tasks.start(self._on_stopped, on_fatal)
 
     def stop(self) -> None:
         """Kill the worker. Requests that have not started fail, and are safe to retry."""

@@ -55,12 +55,10 @@ class TaskRunner:
 
     # ---- Any thread ----
 
-    def start(
-        self, name: str, on_stop: Callable[[], None], on_fatal: Callable[[BaseException], None]
-    ) -> None:
+    def start(self, on_stop: Callable[[], None], on_fatal: Callable[[BaseException], None]) -> None:
         """Start the thread. It calls ``on_stop`` last, and ``on_fatal`` if it dies."""
         run = FatalErrorGuard(on_fatal)(self._thread_main)
-        threading.Thread(target=run, args=(on_stop,), name=name, daemon=True).start()
+        threading.Thread(target=run, args=(on_stop,), name="script-scheduler", daemon=True).start()
 
     def stop(self) -> None:
         """Start no more tasks. The thread finishes the current one, even if the loop has ended."""

@@ -60,7 +60,7 @@ class Bench:
 def bench() -> Iterator[Bench]:
     bench = Bench()
     bench.loop.start()
-    bench.runner.start("slow", bench.has_stopped.set, bench.failures.append)
+    bench.runner.start(bench.has_stopped.set, bench.failures.append)
     with bench.ours, bench.theirs:
         yield bench
         bench.runner.stop()
@@ -81,7 +81,7 @@ def test_quick_task_stays_on_the_loop(bench: Bench, monkeypatch: pytest.MonkeyPa
 def test_thread_takes_over_a_task_that_waits_long(bench: Bench) -> None:
     bench.submit(bench.wait_once())
 
-    assert [bench.take_note(), bench.take_note()] == ["raft-loop", "slow"]
+    assert [bench.take_note(), bench.take_note()] == ["raft-loop", "script-scheduler"]
 
 
 def test_blocked_task_holds_up_the_next_task_but_not_the_loop(bench: Bench) -> None:
@@ -93,7 +93,7 @@ def test_blocked_task_holds_up_the_next_task_but_not_the_loop(bench: Bench) -> N
         may_end.wait(WAIT_TIMEOUT_S)
 
     bench.submit(block())
-    assert bench.take_note() == "slow"
+    assert bench.take_note() == "script-scheduler"
     bench.submit(bench.wait_once())
     step_loop(bench.loop)
 
