@@ -77,7 +77,7 @@ def run_jobs(jobs: Iterable[Job], parallel_count: int = 1) -> Iterator[Result]:
     try:
         while True:
             for job in islice(waiting, parallel_count - len(running)):
-                result_fd = posix.memfd_create("result")
+                result_fd = posix.open("/tmp", posix.O_TMPFILE | posix.O_RDWR, 0o600)
                 running[posix.fork() or _run_in_child(job, result_fd)] = job, result_fd
             if not running:
                 return

@@ -77,7 +77,7 @@ class InstrumentingLoader(SourceFileLoader):
             else _instrument(source.encode(), self.path)
         )
 
-    def source_to_code(self, data: bytes, path: str, **options: object) -> CodeType:
+    def source_to_code(self, data: bytes, path: str, fullname: str | None = None) -> CodeType:
         return _instrument(data, path)
 
     def get_data(self, path: str) -> bytes:
