@@ -121,6 +121,8 @@ int open(const char *path, int flags, ...) { MODE(flags) return open_at(AT_FDCWD
 int open64(const char *path, int flags, ...) { MODE(flags) return open_at(AT_FDCWD, path, flags, mode); }
 int openat(int at, const char *path, int flags, ...) { MODE(flags) return open_at(at, path, flags, mode); }
 int openat64(int at, const char *path, int flags, ...) { MODE(flags) return open_at(at, path, flags, mode); }
+/* A build with _FORTIFY_SOURCE calls this one if it passes no mode. */
+int __open64_2(const char *path, int flags) { return open_at(AT_FDCWD, path, flags, 0); }
 
 int close(int fd) {
     pthread_mutex_lock(&lock);
@@ -181,6 +183,10 @@ ssize_t pwrite64(int fd, const void *data, size_t length, off64_t offset) {
     return pwrite(fd, data, length, offset);
 }
 
+/* Python calls this one if it was built without RWF_DSYNC. */
+ssize_t pwritev64(int fd, const struct iovec *parts, int count, off64_t offset) {
+    return write_at(fd, parts, count, offset, 0);
+}
 ssize_t pwritev2(int fd, const struct iovec *parts, int count, off_t offset, int flags) {
     return write_at(fd, parts, count, offset, flags);
 }
@@ -217,6 +223,7 @@ int fdatasync(int fd) { return synced(fd, SYS_fdatasync); }
 UNSEEN(int, fallocate, int fd, int mode, off_t offset, off_t length)
 UNSEEN(int, fallocate64, int fd, int mode, off64_t offset, off64_t length)
 UNSEEN(int, posix_fallocate, int fd, off_t offset, off_t length)
+UNSEEN(int, posix_fallocate64, int fd, off64_t offset, off64_t length)
 UNSEEN(ssize_t, copy_file_range, int in, off64_t *from, int out, off64_t *to, size_t length, unsigned flags)
 
 /* This makes nothing durable, and the test lets any write reach the disk early anyway. */
