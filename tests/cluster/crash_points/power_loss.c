@@ -35,15 +35,17 @@ static uint32_t number_of[FILES_MAX]; /* Each descriptor's file number, or 0 if 
 static uint32_t last_number;
 static int journal = -1;
 static const char *prefix;
+static pid_t process;
 
 #define REAL(name) ((__typeof__(&name))dlsym(RTLD_NEXT, #name))
 
 __attribute__((constructor)) static void begin(void) {
     const char *directory = getenv("KV_POWER_JOURNALS");
     char path[4096];
+    process = getpid();
     prefix = getenv("KV_POWER_PREFIX");
     if (directory == NULL || prefix == NULL) return;
-    snprintf(path, sizeof path, "%s/%d", directory, getpid());
+    snprintf(path, sizeof path, "%s/%d", directory, process);
     journal = syscall(SYS_openat, AT_FDCWD, path, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
     if (journal < 0) abort();
 }
@@ -125,6 +127,8 @@ int openat64(int at, const char *path, int flags, ...) { MODE(flags) return open
 int __open64_2(const char *path, int flags) { return open_at(AT_FDCWD, path, flags, 0); }
 
 int close(int fd) {
+    /* A child of vfork shares our memory, but closes only its own descriptors. */
+    if (getpid() != process) return syscall(SYS_close, fd);
     pthread_mutex_lock(&lock);
     if (number(fd)) number_of[fd] = 0;
     int result = syscall(SYS_close, fd), error = errno;
