@@ -62,6 +62,10 @@ def handle(request: BaseHttpHandler, query: str) -> None:
     if client.service.is_stopping:
         raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, "the node is stopping: use another node")
     argv = _parse_argv(body)
+    # With a misspelled parameter, the command would run in database 0.
+    if any(name != "database" for name, _ in parse_qsl(query)):
+        text = "the only parameter of /command is database, as in /command?database=3"
+        raise HttpError(HTTPStatus.BAD_REQUEST, text)
     prepare_client(client, query)
     is_full = len(client.service.clients) >= client.service.settings.max_clients
     is_reserved = is_full and is_administration(client, argv)
@@ -79,7 +83,8 @@ def prepare_client(client: Client, query: str) -> None:
     """
     client.is_readonly = True  # as after READONLY, so that a secondary can show keys too
     client.wire_protocol = "resp"  # RESP returns values byte for byte, as they are stored
-    select_database(client, dict(parse_qsl(query)).get("database", "0").encode())
+    fields = dict(parse_qsl(query, keep_blank_values=True))
+    select_database(client, fields.get("database", "0").encode())
 
 
 def select_database(client: Client, number: bytes) -> None:

@@ -209,6 +209,13 @@ def test_refused_http_command_says_what_to_change(
     assert advice in text
 
 
+@pytest.mark.parametrize("query", ["db=3", "database="])
+def test_http_command_never_falls_back_to_database_0(port: HttpServer, query: str) -> None:
+    json_type = {"Content-Type": "application/json"}
+
+    assert answer(port, f"/command?{query}", '["SET", "k", "v"]', json_type)[0] == 400
+
+
 def test_http_client_gets_its_response_despite_unread_request_bytes(
     port: HttpServer,
 ) -> None:
