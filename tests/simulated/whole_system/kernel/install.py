@@ -89,8 +89,6 @@ _real_open, _real_seed = io.open, random.Random.seed
 def install(main_module: str) -> None:
     """Install the simulated kernel for good, and import the product and ``main_module``."""
     gc.disable()
-    # Python's handler for a fork looks up the current thread in this table.
-    threading._active[threads.get_ident()] = threading.main_thread()
     for target, members in _stand_ins().items():
         for name, value in members.items():
             setattr(target, name, value)

@@ -68,8 +68,23 @@ class Task(greenlet):
         self.wait_count = 0  # Numbers the waits, so that the timeout of an earlier wait is ignored.
         self.cpu_s = 0.0
         self.held_locks: list = []
-        # asyncio has only one running loop per real thread.
-        self.event_loop = None
+        self._event_loop: asyncio.AbstractEventLoop | None = None
+        self._asyncio_task: asyncio.Task | None = None
+
+    def resume(self) -> None:
+        """Run this thread until it gives up the core.
+
+        asyncio keeps the running loop and the current task in the state of the real thread, which
+        all greenlets share. So each thread brings its own, and takes them away again.
+        """
+        if (loop := self._event_loop) is not None:
+            asyncio._set_running_loop(loop)
+            asyncio.tasks._swap_current_task(loop, self._asyncio_task)
+        self.switch()
+        self._event_loop = loop = asyncio._get_running_loop()
+        if loop is not None:
+            self._asyncio_task = asyncio.tasks._swap_current_task(loop, None)
+            asyncio._set_running_loop(None)
 
     def wake(self) -> None:
         """End this thread's wait, if it waits."""
@@ -203,9 +218,7 @@ class Kernel:
         if task.process is not self._variables_owner:
             self._switch_variables(task.process)
         self.task, self.work_s = task, SWITCH_S
-        asyncio._set_running_loop(task.event_loop)
-        task.switch()
-        task.event_loop = asyncio._get_running_loop()
+        task.resume()
         self.count_calls()
         self.task = None
         return self.work_s * task.process.machine.slowdown

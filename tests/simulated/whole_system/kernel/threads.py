@@ -7,6 +7,7 @@ B, directly or through other locks. As in Linux's lockdep, all locks created by 
 count as one. So a possible deadlock is reported even if it does not happen.
 """
 
+import _thread
 import sys
 import traceback
 from collections import deque
@@ -92,7 +93,8 @@ def current_thread() -> Thread:
 
 
 def get_ident() -> int:
-    return kernel.task.number if kernel.task else 0
+    """Outside a simulated thread, return the real id, which Python checks after a fork."""
+    return kernel.task.number if kernel.task else _thread.get_ident()
 
 
 def list_threads() -> list[Thread]:
