@@ -1763,6 +1763,14 @@ MUTANTS: Final = (
         "tests/raft/storage/test_wal.py::test_wal_uses_synchronous_writes_where_supported",
     ),
     Mutant(
+        "log-written-without-dsync-by-libc",
+        "on a Python without os.RWF_DSYNC, the call that writes and syncs does not ask for the sync",
+        "raft/util/libc.py",
+        "1, offset, _RWF_DSYNC)",
+        "1, offset, 0)",
+        "tests/raft/storage/test_wal.py::test_wal_uses_synchronous_writes_where_supported",
+    ),
+    Mutant(
         "log-used-after-a-failed-sync",
         "the log accepts appends after a sync has failed",
         "raft/storage/wal.py",

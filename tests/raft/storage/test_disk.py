@@ -43,7 +43,7 @@ def test_creating_a_private_file_does_not_follow_a_planted_symlink(
     assert (tmp_path / "theirs").read_text() == "before"
 
 
-@pytest.mark.skipif(not hasattr(os, "RWF_DSYNC"), reason="Linux has it")
+@pytest.mark.skipif(not libc.IS_LINUX, reason="Linux has it")
 @pytest.mark.parametrize(
     ("type_of", "is_used"),
     [(0xEF53, True), (0x65735546, False), (0x01021997, False), (0xFE534D42, False), (0, False)],

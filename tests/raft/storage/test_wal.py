@@ -1,5 +1,6 @@
 """Tests of the write-ahead log on real files: what it stores, reads back and syncs."""
 
+import ctypes
 import errno
 import os
 import subprocess
@@ -8,6 +9,7 @@ import tracemalloc
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -18,6 +20,7 @@ from raft.storage.disk import DiskOps, RecoverableDiskError
 from raft.storage.wal import RecoveredLog, ReplicationLog
 from raft.storage.wal_format import CorruptLogError, DataDirLockedError
 from raft.storage.wal_index import WalIndex
+from raft.util.libc import IS_LINUX
 from tests.raft.support.log_files import (
     IDENTITY,
     VOTE,
@@ -289,25 +292,42 @@ def test_wal_append_costs_one_write_and_one_sync(tmp_path: Path) -> None:
         assert watched.take() == []
 
 
-@pytest.mark.skipif(not hasattr(os, "RWF_DSYNC"), reason="Linux has it")
+@pytest.mark.skipif(not IS_LINUX, reason="Linux has it")
+@pytest.mark.parametrize("python_has_flag", [True, False], ids=["os.pwritev", "C library"])
 def test_wal_uses_synchronous_writes_where_supported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, python_has_flag: bool
 ) -> None:
-    flags, write = [], os.pwritev
+    """Some builds of Python lack ``os.RWF_DSYNC``, so there are two ways to the system call."""
+    rwf_dsync = 2  # from <linux/fs.h>
+    flags: list[int] = []
 
-    def pwritev(fd: int, buffers: list[bytes], offset: int, flag: int = 0) -> int:
+    def write(fd: int, data: bytes, offset: int, flag: int) -> int:
         flags.append(flag)
         is_first = len(flags) == 1  # make the first write a short one
-        return write(fd, [buffers[0][:50]] if is_first else buffers, offset, flag)
+        return os.pwrite(fd, data[:50] if is_first else data, offset)
 
+    def pwritev(fd: int, buffers: list[bytes], offset: int, flag: int = 0) -> int:
+        return write(fd, b"".join(buffers), offset, flag)
+
+    def pwritev2(fd: int, iovec: ctypes.Structure, _count: int, offset: int, flag: int) -> int:
+        address = ctypes.c_void_p.from_buffer(iovec)
+        return write(fd, ctypes.string_at(address, iovec.length), offset, flag)
+
+    if python_has_flag:
+        monkeypatch.setattr(os, "RWF_DSYNC", rwf_dsync, raising=False)
+        monkeypatch.setattr(os, "pwritev", pwritev)
+    else:
+        monkeypatch.delattr(os, "RWF_DSYNC", raising=False)
+        monkeypatch.setattr(ctypes, "CDLL", lambda *_, **__: SimpleNamespace(pwritev2=pwritev2))
     # ext4's magic number
     monkeypatch.setattr("raft.storage.disk.file_system_type", lambda _path: 0xEF53)
     with open_log(tmp_path, fsync=True) as log:
-        monkeypatch.setattr(os, "pwritev", pwritev)
+        flags.clear()
         log.append(VOTE, entries(1, 3))
         log.append(None, [entry(4)])
 
-    assert flags == [os.RWF_DSYNC] * 3
+    assert flags == [rwf_dsync] * 3
+    assert recover(tmp_path).last_index == 4
 
 
 def test_wal_append_reuses_preallocated_space(tmp_path: Path) -> None:
