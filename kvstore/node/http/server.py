@@ -46,6 +46,7 @@ from kvstore.node.http import (
     troubleshooting_route,
 )
 from kvstore.node.http.base_handler import IO_TIMEOUT_S, BaseHttpHandler, HttpError
+from kvstore.node.http.metrics import render_metrics
 from kvstore.node.http.page import render_page
 from kvstore.node.server_commands import admin_commands
 from kvstore.node.server_commands.top.command import top_report
@@ -223,8 +224,6 @@ class _Router(BaseHttpHandler):
     def _serve_metrics(self) -> None:
         self.authorize(b"INFO")
         try:
-            from kvstore.node.http.metrics import render_metrics
-
             text, content_type = render_metrics(self.service)
         except ImportError as error:
             self.service.dependencies.has_refused_metrics = True
