@@ -17,6 +17,16 @@ sys.path.append(str(Path(__file__).resolve().parent))
 import kvstore.startup  # noqa: F401  # first: see kvstore/startup.py
 
 # isort: split
+
+# ``--help`` needs none of these. This list stands in for the keyword ``lazy``, which an old Python
+# could not parse.
+__lazy_modules__ = [
+    "psutil",
+    "kvstore.cli.actions",
+    "kvstore.manager.backups",
+    "kvstore.manager.manager",
+]
+
 import argparse
 import signal
 import warnings
@@ -41,7 +51,7 @@ __all__ = ["ClusterBusyError", "ClusterManager", "ManagerError", "main", "verify
 EXIT_INTERRUPTED: Final = 128 + signal.SIGINT
 
 
-def main(argv: Sequence[str] | None = None, server_script: Path = SERVER_SCRIPT) -> int:
+def main(argv: Sequence[str] | None = None, server_script: Path | None = None) -> int:
     """Run the command line; returns the exit status."""
     open_standard_streams()
     escape_unencodable_output()
@@ -51,7 +61,7 @@ def main(argv: Sequence[str] | None = None, server_script: Path = SERVER_SCRIPT)
     hide_secrets(args)
     options, server_args = _parse_args(args)
     try:
-        return run(options, server_args, server_script)
+        return run(options, server_args, server_script or SERVER_SCRIPT)
     except ConfigError as error:
         print_error(f"{ERROR_PREFIX}: {error}\nTry --help.")
         return EXIT_USAGE

@@ -29,10 +29,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 # With PYTHONSAFEPATH set, Python does not put this script's directory on ``sys.path``.
 sys.path.append(str(Path(__file__).resolve().parent))
+
+# These are slow to import and seldom needed, and all the rest runs without psutil. This list stands
+# in for the keyword ``lazy``, which an old Python could not parse.
+__lazy_modules__ = ["kvstore.manager.local_node_registry", "kvstore.manager.manager"]
 
 from kvstore.client import JSONValue, KVStoreClient
 from kvstore.client.command_line import parse_command_line
@@ -43,14 +47,14 @@ from kvstore.client.repl import interact, lines_from_file
 from kvstore.client.single_command import run_command, scan_keys
 from kvstore.client.terminal_output import escape_unencodable_output, print_error, print_text
 from kvstore.errors import AccessError, KVError, MismatchError, NoPrimaryError, NotPrimaryError
+from kvstore.manager.local_node_registry import LocalNodes
+from kvstore.manager.manager import ClusterManager
 from kvstore.settings.config import ConfigError
+from kvstore.settings.container import PASSWORD_VARIABLES
 from kvstore.startup import explain_import_error
 from kvstore.system.process_arguments import hide_all
 from kvstore.text.manual_links import NamedCluster, cluster_command, commands_for
 from kvstore.text.progress_reports import ManagerError
-
-if TYPE_CHECKING:
-    from cluster_manager import ClusterManager
 
 __all__ = ["KVStoreClient", "main"]
 
@@ -305,10 +309,6 @@ def _print_nodes(client: KVStoreClient) -> None:
 
 def demo_failover(_: KVStoreClient) -> None:
     """The primary is killed between two writes: another node takes over, and no write is lost."""
-    # Imported here, so that all the rest runs without psutil.
-    from cluster_manager import ClusterManager
-    from kvstore.settings.container import PASSWORD_VARIABLES
-
     for name in PASSWORD_VARIABLES:
         os.environ.pop(name, None)  # That password is for the user's cluster, and not for this one.
     with tempfile.TemporaryDirectory(prefix="kvstore-demo-") as directory:
@@ -418,9 +418,6 @@ def _may_be_node(client: KVStoreClient, address: str) -> bool:
 def _local_nodes() -> list[str]:
     """The addresses in ``LOCAL_RECORD``; none if it can't be used."""
     try:
-        # Imported here, because it is slow to import and seldom needed.
-        from kvstore.manager.local_node_registry import LocalNodes
-
         nodes = LocalNodes(None, None, LOCAL_RECORD.parent, None).nodes
     except (ConfigError, ManagerError, ImportError, OSError):
         return []

@@ -3,23 +3,14 @@
 from kvstore import KVStoreClient
 """
 
-from __future__ import annotations
-
 from kvstore.startup import check_python
 
 check_python()
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from kvstore.client import KVStoreClient
+# Importing ``kvstore.errors`` alone must stay cheap. This list stands in for the keyword ``lazy``,
+# which would keep an old Python from reaching the check above.
+__lazy_modules__ = ["kvstore.client"]
+
+from kvstore.client import KVStoreClient  # noqa: E402
 
 __all__ = ["KVStoreClient"]
-
-
-def __getattr__(name: str) -> object:
-    """Import the client library lazily, so that ``kvstore.errors`` alone stays cheap."""
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from kvstore.client import KVStoreClient
-
-    return KVStoreClient

@@ -32,7 +32,10 @@ def check_python() -> None:
         atexit.register(gc.freeze)
     if sys.version_info < (3, 15):
         version = ".".join(map(str, sys.version_info[:3]))
-        raise ImportError(f"Python 3.15 or newer is needed, and {sys.executable} is {version}")
+        message = f"Python 3.15 or newer is needed, and {sys.executable} is {version}"
+        if sys.argv[0] == "-m":  # as in ``python -m kvstore.proxy``, while Python finds the module
+            sys.exit(message)
+        raise ImportError(message)
 
 
 def _excepthook(

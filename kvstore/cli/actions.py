@@ -10,10 +10,23 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from kvstore.cli.completion import completion_script
-from kvstore.cli.manual import show_manual
-from kvstore.cli.memory import show_memory
-from kvstore.cli.output import (
+from kvstore.cli.parsing import creates_cluster_by_restore, version_text
+from kvstore.client.login import name_cluster_at
+from kvstore.client.terminal_output import print_error
+from kvstore.manager.defaults import BASE_PORT_DEFAULT
+from kvstore.manager.node_client import current_login, use_cluster_secret
+from kvstore.manager.secret_login import ClusterSecret
+from kvstore.settings.config import ConfigError
+from kvstore.settings.endpoints import ENDPOINTS_VARIABLE
+from kvstore.settings.validation import tiny_memory_warning
+from kvstore.startup import explain_import_error
+from kvstore.system.host_checks import RECORD_NAME
+from kvstore.text.manual_links import NamedCluster, commands_for, format_flag
+from kvstore.text.progress_reports import ManagerError
+lazy from kvstore.cli.completion import completion_script
+lazy from kvstore.cli.manual import show_manual
+lazy from kvstore.cli.memory import show_memory
+lazy from kvstore.cli.output import (
     print_line,
     print_notice,
     print_status,
@@ -21,26 +34,14 @@ from kvstore.cli.output import (
     show_monitor,
     watch_status,
 )
-from kvstore.cli.parsing import creates_cluster_by_restore, version_text
-from kvstore.cli.top_view import show_top
-from kvstore.client.login import name_cluster_at
-from kvstore.client.terminal_output import print_error
-from kvstore.manager.backups import report_verification, verify
-from kvstore.manager.local_node_registry import ClusterRecord, name_cluster_in
-from kvstore.manager.manager import BASE_PORT_DEFAULT, ClusterManager
-from kvstore.manager.node_client import current_login, use_cluster_secret
-from kvstore.manager.point_in_time import PointInTimeRestore
-from kvstore.manager.remote_cluster import ClusterOperator
-from kvstore.manager.secret_login import ClusterSecret
-from kvstore.node.access.acl_file import is_acl_file
-from kvstore.settings.config import ConfigError
-from kvstore.settings.endpoints import ENDPOINTS_VARIABLE
-from kvstore.settings.parsing import parse_settings
-from kvstore.settings.validation import tiny_memory_warning
-from kvstore.startup import explain_import_error
-from kvstore.system.host_checks import RECORD_NAME
-from kvstore.text.manual_links import NamedCluster, commands_for, format_flag
-from kvstore.text.progress_reports import ManagerError
+lazy from kvstore.cli.top_view import show_top
+lazy from kvstore.manager.backups import report_verification, verify
+lazy from kvstore.manager.local_node_registry import ClusterRecord, name_cluster_in
+lazy from kvstore.manager.manager import ClusterManager
+lazy from kvstore.manager.point_in_time import PointInTimeRestore
+lazy from kvstore.manager.remote_cluster import ClusterOperator
+lazy from kvstore.node.access.acl_file import is_acl_file
+lazy from kvstore.settings.parsing import parse_settings
 
 
 def run(options: argparse.Namespace, server_args: Sequence[str] | None, server_script: Path) -> int:

@@ -3,6 +3,8 @@
 import argparse
 from typing import Final
 
+import shtab
+
 from kvstore.cli.manual import pages
 from kvstore.cli.subcommands import DATA_DIR_DEFAULT, FLAGS, SHELLS, SUBCOMMANDS
 from kvstore.system.host_checks import RECORD_NAME
@@ -44,8 +46,6 @@ _NODES: Final = {
 
 
 def completion_script(shell: str) -> str:
-    import shtab  # The other subcommands work without it.
-
     parser = argparse.ArgumentParser(prog="kv-cluster")
     subparsers = parser.add_subparsers()
     choices = {"manual": list(pages()), "completion": SHELLS}

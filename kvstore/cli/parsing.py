@@ -31,7 +31,7 @@ from kvstore.client.terminal_output import (
     print_text,
     without_passwords,
 )
-from kvstore.manager.manager import BY_OTHER_MEANS
+from kvstore.manager.defaults import BY_OTHER_MEANS
 from kvstore.settings.endpoints import ENDPOINTS_VARIABLE
 from kvstore.text.manual_links import CLUSTER, SERVER, HelpFormatter
 from kvstore.version import VERSION

@@ -13,15 +13,13 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
-from kvstore.client.login import parse_endpoints
 from kvstore.health.long_steps import STALLED_S
-from kvstore.manager.deadline import TIMEOUT_S_DEFAULT
-from kvstore.manager.local_node_registry import NODES_DEFAULT
-from kvstore.manager.manager import BASE_PORT_DEFAULT
-from kvstore.manager.node_client import current_login, use_login
+from kvstore.manager.defaults import BASE_PORT_DEFAULT, NODES_DEFAULT, TIMEOUT_S_DEFAULT
 from kvstore.settings.address import Address
 from kvstore.settings.config import PEER_PORT_OFFSET
 from kvstore.settings.endpoints import DEFAULT_PORT, ENDPOINTS_VARIABLE
+lazy from kvstore.client.login import parse_endpoints
+lazy from kvstore.manager.node_client import current_login, use_login
 
 DATA_DIR_DEFAULT: Final = Path("data")
 SHELLS: Final = ("bash", "zsh", "fish")

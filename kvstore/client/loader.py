@@ -29,6 +29,14 @@ from operator import attrgetter
 from pathlib import Path
 from typing import BinaryIO, Final, cast
 
+lazy from rich.progress import (
+    BarColumn,
+    Progress,
+    TaskProgressColumn,
+    TextColumn,
+    TimeRemainingColumn,
+)
+
 from kvstore.client import KVStoreClient
 from kvstore.client.aof_detection import find_aof
 from kvstore.client.existing_keys import RepeatedKeys, digest_of, read_digests
@@ -549,14 +557,6 @@ def _progress_meter(
     if not sys.stdout.isatty():
         yield _text_progress_meter(size, position, report)
         return
-    from rich.progress import (
-        BarColumn,
-        Progress,
-        TaskProgressColumn,
-        TextColumn,
-        TimeRemainingColumn,
-    )
-
     columns = (
         TextColumn("Loading"),
         BarColumn(),

@@ -20,6 +20,11 @@ from pathlib import Path
 from textwrap import indent
 from typing import Final, cast
 
+lazy from prompt_toolkit import PromptSession
+lazy from prompt_toolkit.completion import NestedCompleter
+lazy from prompt_toolkit.history import FileHistory
+lazy from prompt_toolkit.shortcuts import confirm
+
 from kvstore.client import KVStoreClient
 from kvstore.client.node_commands import execute_at, is_node_command, monitor
 from kvstore.client.prompt_help import (
@@ -292,10 +297,6 @@ def lines_from_terminal(
     output: Printer = print, prompt: Callable[[], str] = lambda: "kv> "
 ) -> Iterator[str]:
     """Lines as they are typed, with history and completion. Ctrl-C drops a line, Ctrl-D ends."""
-    from prompt_toolkit import PromptSession
-    from prompt_toolkit.completion import NestedCompleter
-    from prompt_toolkit.history import FileHistory
-    from prompt_toolkit.shortcuts import confirm
 
     class History(FileHistory):
         """The history of this session, and of earlier ones if the file can be used."""

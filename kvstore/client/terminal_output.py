@@ -13,10 +13,9 @@ import re
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from typing import IO, TYPE_CHECKING, Final, NoReturn, TextIO, cast
+from typing import IO, Final, NoReturn, TextIO, cast
 
-if TYPE_CHECKING:
-    from rich.console import Console
+lazy from rich.console import Console
 
 # The errors of a failed write. Writing to a closed file raises ValueError.
 _FAILURES = OSError, ValueError
@@ -87,8 +86,6 @@ def safe_printer(write: Callable[[str], object]) -> Callable[[str], None]:
 
 def safe_console(stream: TextIO) -> Console:
     """A console for progress bars that ignores output errors."""
-    from rich.console import Console
-
     return Console(file=cast("IO[str]", _ErrorIgnoringStream(stream)))
 
 

@@ -11,7 +11,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final, cast
 
-from kvstore.client import KVStoreClient
 from kvstore.client.login import Login
 from kvstore.errors import ForbiddenError, KVError
 from kvstore.health.cluster_checks import ClusterStatus, describe_unsupported
@@ -33,6 +32,7 @@ from kvstore.settings.config import Settings
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.store.commands.registry import lookup
 from kvstore.text.progress_reports import ManagerError, Report, pluralize
+lazy from kvstore.client import KVStoreClient
 
 REPAIR_TIMEOUT_S: Final = 20.0  # for each ACL SETUSER, which may have to wait for an election
 _NOT_DELETED: Final = "If you have removed lines, their users were NOT deleted:"

@@ -16,9 +16,9 @@ from typing import Final
 
 from kvstore.health.cluster_checks import ClusterStatus, long_step
 from kvstore.health.long_steps import STALLED_S, StepProgress, progress_text
+from kvstore.manager.defaults import TIMEOUT_S_DEFAULT
 from kvstore.text.units import format_duration
 
-TIMEOUT_S_DEFAULT: Final = 60.0
 # Watch a task for this long before estimating its remaining time. An earlier estimate is
 # unreliable.
 ESTIMATE_AFTER_S: Final = 2.0

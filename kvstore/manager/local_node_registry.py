@@ -20,6 +20,7 @@ from typing import Final, NamedTuple, TextIO
 
 from kvstore.client.login import LOGIN_VARIABLES, Login
 from kvstore.manager.acl_users import check_login_to_new_cluster, login_for
+from kvstore.manager.defaults import NODES_DEFAULT
 from kvstore.manager.last_start import LastStart, find_last_start, inspect_running_node
 from kvstore.manager.node_client import use_login
 from kvstore.manager.own_flags import (
@@ -62,7 +63,6 @@ from raft.core.membership import VOTERS_MAX
 from raft.storage.disk import sync, sync_directory, write_atomically
 from raft.storage.wal_format import IDENTITY_NAME
 
-NODES_DEFAULT: Final = 3
 NODES_WITH_WITNESS_MIN: Final = 3
 # The version of cluster.json's layout. Format 1 had only a count of the nodes, and is refused.
 RECORD_FORMAT: Final = 2

@@ -38,6 +38,7 @@ import psutil
 
 from kvstore.health.cluster_checks import ClusterStatus
 from kvstore.health.long_steps import STALLED_S
+from kvstore.manager.defaults import BASE_PORT_DEFAULT, BY_OTHER_MEANS
 from kvstore.manager.lifecycle import NOT_RUNNING, NodeLifecycle
 from kvstore.manager.local_node_registry import LocalNode, LocalNodes
 from kvstore.manager.members import add_member, replace_member
@@ -52,10 +53,8 @@ from kvstore.system.host_checks import port_owner
 from kvstore.text.manual_links import SERVER_NAME
 from kvstore.text.progress_reports import ClusterBusyError, ManagerError, Report, silent
 
-BASE_PORT_DEFAULT: Final = 6379
 SERVER_SCRIPT: Final = Path(__file__).resolve().parents[2] / "kv_store_server.py"
 STOP_TIMEOUT_S: Final = 10.0  # as long as Docker waits between SIGTERM and SIGKILL
-BY_OTHER_MEANS: Final = "A node that systemd or Docker runs is stopped and started there; a primary hands over by itself"
 
 
 class ClusterManager(ClusterOperator):

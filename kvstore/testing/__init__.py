@@ -9,19 +9,8 @@
 pytest imports this package in every run, so it imports nothing until a name is used.
 """
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from kvstore.testing.cluster import Cluster, ClusterError, Node
+lazy from kvstore.testing.cluster import Cluster, ClusterError, Node
 
 __all__ = ["Cluster", "ClusterError", "Node"]
 
 pytest_plugins = ["kvstore.testing.fixtures"]
-
-
-def __getattr__(name: str) -> object:
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from kvstore.testing import cluster
-
-    return getattr(cluster, name)

@@ -4,6 +4,7 @@ import ast
 import os
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -16,15 +17,7 @@ from tests.support.program import ROOT
 pytestmark = pytest.mark.slow
 
 SCRIPTS: Final = [name for name in PROGRAMS if name.endswith(".py")]
-# Runs a program as if on Python 3.10, by removing the newer names from the standard library.
-OLD_PYTHON: Final = """
-import datetime, enum, runpy, sys, typing
-del datetime.UTC, enum.StrEnum, typing.Self
-sys.modules["tomllib"] = None
-sys.version_info = (3, 10, 13, "final", 0)
-sys.argv = [sys.argv[1]]
-runpy.run_path(sys.argv[0], run_name="__main__")
-"""
+OLD_VERSION: Final = 'import runpy, sys; sys.version_info = (3, 14, 2, "final", 0)\n'
 # Imports a program as pip's console scripts do, so that other packages can shadow ours.
 INSTALLED: Final = """
 import importlib, sys
@@ -45,7 +38,9 @@ def run(*argv: object, path: Path = ROOT) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.parametrize("name", [*SCRIPTS, "kvstore/__init__.py", "kvstore/startup.py"])
+@pytest.mark.parametrize(
+    "name", [*SCRIPTS, "kvstore/__init__.py", "kvstore/startup.py", "raft/__init__.py"]
+)
 def test_entry_scripts_parse_with_python_3_8_syntax(name: str) -> None:
     """Newer syntax would raise a SyntaxError before the script can check the Python version."""
     ast.parse((ROOT / name).read_text(), feature_version=(3, 8))
@@ -53,11 +48,25 @@ def test_entry_scripts_parse_with_python_3_8_syntax(name: str) -> None:
 
 @pytest.mark.parametrize("script", SCRIPTS)
 def test_programs_report_a_too_old_python_in_one_line(script: str) -> None:
-    done = run("-c", OLD_PYTHON, script)
+    done = run("-c", f"{OLD_VERSION}sys.argv = [{script!r}]; runpy.run_path({script!r})")
 
     assert done.returncode == 1
     assert done.stderr.startswith(f"{script}: Python 3.15 or newer is needed, and ")
     assert done.stderr.count("\n") == 1
+
+
+def test_module_run_as_a_program_reports_a_too_old_python_in_one_line() -> None:
+    done = run("-c", f"{OLD_VERSION}sys.argv = ['-m']; runpy.run_module('kvstore.proxy')")
+
+    assert done.stderr.startswith("Python 3.15 or newer is needed, and ")
+    assert done.stderr.count("\n") == 1
+
+
+@pytest.mark.parametrize("package", ["raft", "kvstore"])
+def test_importing_a_package_on_a_too_old_python_names_the_needed_one(package: str) -> None:
+    done = run("-c", f"{OLD_VERSION}import {package}")
+
+    assert done.stderr.splitlines()[-1].startswith("ImportError: Python 3.15 or newer is needed")
 
 
 @pytest.mark.parametrize("script", SCRIPTS)
@@ -106,3 +115,32 @@ def test_importing_kvstore_errors_loads_only_a_few_modules() -> None:
         *("__future__", "kvstore", "kvstore.errors", "kvstore.startup"),
         *("raft", "raft.core", "raft.core.errors"),
     ]
+
+
+def test_help_of_kv_cluster_loads_neither_the_manager_nor_other_packages() -> None:
+    done = run("-X", "importtime", "cluster_manager.py", "--help")
+    loaded = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
+
+    assert "kvstore.cli.parsing" in loaded
+    assert not loaded & {"kvstore.manager.manager", "kvstore.client.client", "psutil", "rich"}
+
+
+def test_node_imports_all_of_its_own_modules_at_the_start() -> None:
+    """An upgrade replaces the files of a running node, so a later import would mix two releases."""
+    done = run("-c", "import sys, kv_store_server; print(*sys.modules)")
+    loaded = {name for name in done.stdout.split() if name.startswith(("kv", "raft"))}
+    late = set()
+    # The two packages themselves only offer names to applications.
+    for name in loaded - {"kvstore", "raft"}:
+        for node in ast.walk(ast.parse(Path(find_spec(name).origin).read_text())):
+            is_ours = isinstance(node, ast.ImportFrom) and node.module.startswith(("kv", "raft"))
+            if is_ours and (node.is_lazy or node.module not in loaded):
+                late.add((name, node.module))
+
+    assert "kvstore.node.http.server" in loaded
+    # These imports run only in the node's child processes, as they start.
+    assert late == {
+        ("kvstore.node.scripts.library_process", "kvstore.node.scripts.runner"),
+        ("kvstore.node.scripts.worker_process", "kvstore.node.scripts.runner"),
+        ("kvstore.node.watchdog.dependency_probe", "kvstore.node.scripts.lua_sandbox"),
+    }

@@ -19,8 +19,7 @@ import pytest
 
 from benchmarks.harness import doc_tables as results
 from docs.tables import insert_into_page, render_tables
-from kvstore.manager.local_node_registry import NODES_DEFAULT
-from kvstore.manager.manager import BASE_PORT_DEFAULT
+from kvstore.manager.defaults import BASE_PORT_DEFAULT, NODES_DEFAULT
 from kvstore.manager.ports import find_free_ports
 from tests.support.pages import anchors
 from tests.support.program import ROOT, run_program

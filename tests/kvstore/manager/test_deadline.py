@@ -12,7 +12,8 @@ from kvstore.health.cluster_checks import ClusterStatus, summarize
 from kvstore.health.long_steps import STALLED_S, StepProgress, parse_progress
 from kvstore.health.reports import MemberReport, NodeReport
 from kvstore.manager import processes, remote_cluster
-from kvstore.manager.deadline import TIMEOUT_S_DEFAULT, TimeLeft
+from kvstore.manager.deadline import TimeLeft
+from kvstore.manager.defaults import TIMEOUT_S_DEFAULT
 from kvstore.manager.pod_cluster import PodCluster
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.text.progress_reports import ManagerError
