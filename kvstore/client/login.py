@@ -134,7 +134,7 @@ class Login:
             if self.authority is not None:
                 load_authority(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), self.authority)
             context = ssl.create_default_context(cafile=self.authority)
-            # Python 3.13 enables strict X.509 checks by default. They reject a CA made with a plain
+            # Python enables strict X.509 checks by default. They reject a CA made with a plain
             # `openssl req`, which the nodes accept.
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT
             if self.certificate is not None:

@@ -26,15 +26,25 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import cache
-from importlib.util import find_spec
 from traceback import format_exception
 from typing import Any, Final, NamedTuple
 
-import django
 import redis
 from django.core.checks import CheckMessage, Error
+from django.tasks.backends.base import BaseTaskBackend
+from django.tasks.base import (
+    TASK_MAX_PRIORITY,
+    Task,
+    TaskContext,
+    TaskError,
+    TaskResult,
+    TaskResultStatus,
+)
+from django.tasks.exceptions import TaskResultDoesNotExist
+from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
 from django.utils.crypto import get_random_string
+from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 from redis.backoff import NoBackoff
 from redis.exceptions import AskError, ClusterDownError, ReadOnlyError, TryAgainError
@@ -44,41 +54,7 @@ from kvstore.errors import NO_DATA_AT_WITNESS
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
 from raft.util.json_input import parse_json
 
-try:
-    from django.tasks import task_backends
-    from django.tasks.backends.base import BaseTaskBackend
-    from django.tasks.base import (
-        TASK_MAX_PRIORITY,
-        Task,
-        TaskContext,
-        TaskError,
-        TaskResult,
-        TaskResultStatus,
-    )
-    from django.tasks.exceptions import TaskResultDoesNotExist
-    from django.tasks.signals import task_enqueued, task_finished, task_started
-    from django.utils.json import normalize_json
-except ImportError:
-    if django.VERSION >= (6,) or find_spec("django_tasks") is None:
-        raise ImportError(
-            f"Django {django.get_version()} has no tasks that this backend knows. For Django 5.2 they are in "
-            "a package of their own: pip install 'django-tasks>=0.12,<1'"
-        ) from None
-    from django_tasks import task_backends
-    from django_tasks.backends.base import BaseTaskBackend
-    from django_tasks.base import (
-        TASK_MAX_PRIORITY,
-        Task,
-        TaskContext,
-        TaskError,
-        TaskResult,
-        TaskResultStatus,
-    )
-    from django_tasks.exceptions import TaskResultDoesNotExist
-    from django_tasks.signals import task_enqueued, task_finished, task_started
-    from django_tasks.utils import normalize_json
-
-__all__ = ["TaskBackend", "TaskResultDoesNotExist", "task_backends"]
+__all__ = ["TaskBackend"]
 
 log = logging.getLogger(__name__)
 

@@ -209,7 +209,7 @@ class TlsFiles:
             context = ssl.create_default_context(cafile=self.authority)
         except OSError:
             raise ValueError(f"{self.authority} has no certificate in PEM format") from None
-        # Python 3.13 enables strict X.509 checks by default. They reject a CA made with a plain
+        # Python enables strict X.509 checks by default. They reject a CA made with a plain
         # `openssl req`, which the nodes accept.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         try:

@@ -98,7 +98,7 @@ class Proxy:
     async def adopt(self, sock: socket.socket) -> None:
         """Accept clients on a listening socket that systemd has passed."""
         # systemd's socket must outlive this process, for the next proxy. So do not use
-        # ``create_unix_server`` below: since Python 3.13, it deletes the socket file on close.
+        # ``create_unix_server`` below, which deletes the socket file on close.
         self._has_successor = True
         loop = asyncio.get_running_loop()
         self._servers.append(

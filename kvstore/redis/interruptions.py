@@ -90,7 +90,7 @@ def _is_from_application(error: BaseException, traceback: TracebackType) -> bool
     # An OSError without arguments was probably injected by the application, as with
     # PyThreadState_SetAsyncExc. The exception is asyncio's own TimeoutError, which has no arguments
     # either.
-    return not (error.args or module.startswith(("asyncio.", "async_timeout.")))
+    return not (error.args or module.startswith("asyncio."))
 
 
 def _is_signal_handler(traceback: TracebackType, caller: FrameType) -> bool:

@@ -63,7 +63,7 @@ def _shared_context(
 
 
 def _lenient(context: ssl.SSLContext, settings: Mapping[str, Any]) -> ssl.SSLContext:
-    """Turn off Python 3.13's strict X.509 checks, unless the application has asked for them.
+    """Turn off Python's strict X.509 checks, unless the application has asked for them.
 
     They reject a CA made with a plain ``openssl req``, which the nodes accept.
     """

@@ -149,8 +149,7 @@ def ports_of_lock_holder(lock: Path) -> set[int] | None:
     with suppress(OSError, ValueError, RuntimeError, psutil.Error):
         process = psutil.Process(int(lock.read_bytes()))
         if str(lock.resolve()) in (each.path for each in process.open_files()):
-            method = "net_connections" if psutil.version_info >= (6,) else "connections"
-            connections = getattr(process, method)("tcp")
+            connections = process.net_connections("tcp")
             return {each.laddr.port for each in connections if each.status == psutil.CONN_LISTEN}
     return None
 

@@ -1,8 +1,8 @@
 """Parses untrusted JSON, with a limit on nesting.
 
-Python's JSON parser is recursive. In Python 3.13, deep nesting overflows a thread's 1 MiB stack and
-crashes the process before the recursion limit is reached. So the brackets are counted first. Use
-plain ``json.loads`` only for data that this program has written itself.
+Python's JSON parser is recursive, and raises RecursionError at a depth that depends on the thread's
+stack. So the brackets are counted first, which gives every node the same limit. Use plain
+``json.loads`` only for data that this program has written itself.
 
 No I/O.
 """

@@ -24,8 +24,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 ENVIRON = {"PIP_NO_INDEX": "1", "PIP_NO_CACHE_DIR": "1"}
 IMPORT = "import kvstore.redis.asyncio as module; print(module.__file__)"
-# redis-py and its dependencies.
-REDIS_PY = ["redis", *["async-timeout"] * (sys.version_info < (3, 11, 3))]
 
 
 @pytest.fixture(scope="module")
@@ -47,15 +45,13 @@ def build(kind: str, project: Path, into: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def wheel(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Build the client's wheel, next to wheels of the installed redis-py for offline installs."""
+    """Build the client's wheel, next to a wheel of the installed redis-py for offline installs."""
     directory = tmp_path_factory.mktemp("wheels")
-    for name in REDIS_PY:
-        installed = distribution(name)
-        path = directory / f"{name.replace('-', '_')}-{installed.version}-py3-none-any.whl"
-        with zipfile.ZipFile(path, "w") as archive:
-            for file in installed.files or ():
-                if file.suffix != ".pyc":
-                    archive.write(file.locate(), file)
+    installed = distribution("redis")
+    with zipfile.ZipFile(directory / f"redis-{installed.version}-py3-none-any.whl", "w") as archive:
+        for file in installed.files or ():
+            if file.suffix != ".pyc":
+                archive.write(file.locate(), file)
     return build("wheel", source / "packaging/client", directory)
 
 
@@ -98,7 +94,7 @@ print(*sorted(each.name for each in distributions()), version("kv-store-redis"))
 print(kvstore.redis.from_url({cluster.url!r}, discover=True).incr("n"))
 """)
 
-    assert output.split() == [*sorted(["kv-store-redis", *REDIS_PY]), VERSION, "1"]
+    assert output.split() == ["kv-store-redis", "redis", VERSION, "1"]
 
 
 def test_proxy_works_when_redis_py_is_not_installed(

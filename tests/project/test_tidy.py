@@ -492,7 +492,7 @@ READS_OWN_JSON: Final = {
 
 @pytest.mark.slow
 def test_untrusted_json_is_parsed_only_by_the_depth_limited_parser() -> None:
-    """With ``json.loads``, 20 KB of nested brackets crash the process on Python 3.13."""
+    """With ``json.loads``, 20 KB of nested brackets raise RecursionError, and not ValueError."""
     wrong = [
         f"{_name(path)}:{node.lineno}"
         for module, path in MODULES.items()

@@ -4,10 +4,7 @@ import os
 import time
 from pathlib import Path
 
-try:
-    from django.tasks import TaskContext, task
-except ImportError:  # Django 5.2 needs the package django-tasks
-    from django_tasks import TaskContext, task
+from django.tasks import TaskContext, task
 
 from kvstore.django.tasks import TaskBackend
 

@@ -2,8 +2,8 @@
 
     make races SEED=2
 
-It needs Python 3.12 or newer. A failed test lists its stalls. The seed fixes the random numbers,
-but not the order in which threads draw them, so a failure may take several runs to repeat.
+A failed test lists its stalls. The seed fixes the random numbers, but not the order in which
+threads draw them, so a failure may take several runs to repeat.
 """
 
 import os
@@ -58,8 +58,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure() -> None:
-    if not hasattr(sys, "monitoring"):
-        raise pytest.UsageError("Stalling threads needs Python 3.12 or newer: set PYTHON to one.")
     sys.monitoring.use_tool_id(TOOL_ID, "stalls")
 
 

@@ -18,7 +18,7 @@ with Path(os.environ["BYTECODE_COUNTS_DIRECTORY"], str(os.getpid())).open("w+b")
 
 
 def _on_call(frame: FrameType, _event: str, _arg: object) -> Callable[..., object]:
-    frame.f_trace = _on_event  # from Python 3.13 on, the next line has no effect without it
+    frame.f_trace = _on_event  # the next line has no effect without it
     frame.f_trace_lines, frame.f_trace_opcodes = False, True
     return _on_event
 
@@ -29,6 +29,5 @@ def _on_event(_frame: FrameType, event: str, _arg: object) -> Callable[..., obje
     return _on_event
 
 
-sys._getframe().f_trace_opcodes = True  # Python 3.12 reports none unless a frame has asked before
 threading.settrace(_on_call)
 sys.settrace(_on_call)

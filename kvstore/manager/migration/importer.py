@@ -4,7 +4,7 @@ import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
 from contextlib import suppress
-from itertools import chain, islice
+from itertools import batched, chain
 from typing import Final
 
 from kvstore.client import KVStoreClient
@@ -317,6 +317,4 @@ def _find_losses(dump: bytes) -> set[str]:
 
 
 def _split_into_pages(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
-    rest = iter(keys)
-    while page := [*islice(rest, PAGE_KEYS)]:
-        yield page
+    return map(list, batched(keys, PAGE_KEYS))

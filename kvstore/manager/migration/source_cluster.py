@@ -150,10 +150,9 @@ class SourceCluster:
 
     def read(self, keys: Iterable[bytes]) -> Iterator[dict[bytes, KeyCopy]]:
         """Yield these keys with their values, in pages of a limited size."""
-        names = iter(keys)
-        while some := [*itertools.islice(names, ROWS_MAX)]:
+        for some in itertools.batched(keys, ROWS_MAX):
             self._poll_changes()
-            yield from self._read_all([b"", b"", [], some])
+            yield from self._read_all([b"", b"", [], [*some]])
 
     def _read_all(self, held: Sequence[Any]) -> Iterator[dict[bytes, KeyCopy]]:
         """Decode ``held``, a reply to HANDOVER READ, and yield its keys and values as a dict.

@@ -97,14 +97,11 @@ class _Role(Enum):
     OTHER = auto()
 
 
-_WRITE, _READ = _Role.WRITE, _Role.READ  # enum attribute access is slow in Python 3.11
-
-
 def _role_of_spec(spec: CommandSpec) -> _Role:
     if "read" in spec.flags or ("script" in spec.flags and spec.name.endswith("_RO")):
-        return _READ
+        return _Role.READ
     if spec.is_for_store:
-        return _WRITE
+        return _Role.WRITE
     return _Role.__members__.get("DISCARD" if spec.name == "RESET" else spec.name, _Role.OTHER)
 
 
@@ -120,7 +117,7 @@ def _role_of(item: ParsedRequest | Argv) -> _Role:
         return _Role.OTHER
     if role := _ROLES.get(item[0]) or _ROLES.get(item[0].upper()):
         return role
-    return _WRITE if [arg.upper() for arg in item[:2]] in _ACKS else _Role.OTHER
+    return _Role.WRITE if [arg.upper() for arg in item[:2]] in _ACKS else _Role.OTHER
 
 
 class BatchHeader(NamedTuple):
@@ -247,7 +244,7 @@ class BatchSessionMode:
                 self._next_header = _parse_header(item)
                 if self._next_header is None:
                     ready.append(self._break(f"invalid ONCE {item[1].decode()}: see HELP ONCE"))
-            elif _role_of(item) in (_WRITE, _Role.EXEC):
+            elif _role_of(item) in (_Role.WRITE, _Role.EXEC):
                 ready.append(BadRequestError("after ONCE HELLO, a write must follow ONCE BATCH"))
             else:
                 ready.append(item)
@@ -297,10 +294,10 @@ def _tag_commands(
     is_queued, exec_writes = client.queue is not None, True
     for at, item in enumerate(items):
         role = _role_of(item)
-        if role is _WRITE:
+        if role is _Role.WRITE:
             found.append((at, role))
             last_write, exec_writes = at, True
-        elif role is _READ:
+        elif role is _Role.READ:
             # A read inside MULTI needs no retry tag, because the EXEC gets one for the whole
             # transaction.
             if not is_queued:
@@ -325,7 +322,7 @@ def _tag_commands(
             items[at] = tagged(
                 argv, BatchTag(session, batch, attempt, first + at, flags | precedes)
             )
-        elif role is not _READ:
+        elif role is not _Role.READ:
             items[at] = tagged(argv, None)
     return last_write >= 0
 
@@ -353,7 +350,7 @@ def tags_of(commands: Sequence[Argv], protocol: int) -> list[BatchTag | None]:
         tag = None
         if hasattr(argv, "tag"):
             tag = argv.tag
-        elif _role_of(argv) in (_WRITE, _Role.EXEC):
+        elif _role_of(argv) in (_Role.WRITE, _Role.EXEC):
             raise ProtocolError("a write is not part of a batch")
         if tag is not None and bool(tag.flags & IS_RESP3) != (protocol == 3):
             # A tag includes the RESP version for the command's reply. A HELLO earlier in the

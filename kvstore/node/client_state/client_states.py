@@ -33,7 +33,7 @@ class CommandState(IntEnum):
     WAIT_FAILED = auto()  # CLIENT UNBLOCK ERROR ended the WAIT; its thread has yet to notice
 
 
-# Each request reads these, and in Python 3.11 a global is five times as fast as an enum attribute.
+# These short names keep the transitions below readable.
 OPEN, DRAINING, CLOSING = ClientState
 ON_THREAD, ON_LOOP, IN_EXEC, PAUSED, IN_WAIT, WAIT_TIMED_OUT, WAIT_FAILED = CommandState
 

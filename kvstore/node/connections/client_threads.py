@@ -37,7 +37,7 @@ class ClientThread:
     def _start(self) -> None:
         try:
             self.thread.start()
-        # Since Python 3.13, a Thread whose start has failed can't be started again, so replace it.
+        # A Thread whose start has failed can't be started again, so replace it.
         except RuntimeError:
             self.thread = threading.Thread(target=self._run, name=self.thread.name, daemon=True)
             raise

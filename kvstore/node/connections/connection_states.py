@@ -39,7 +39,7 @@ class ConnectionState(IntEnum):
     CLOSED = auto()
 
 
-# Enum attribute access is five times slower in Python 3.11, and each request reads these.
+# These short names keep the transitions below readable.
 IDLE, LISTENING, POSTPONED, BATCHED, BACKLOGGED, RETURNED, AWAKE, CLOSED = ConnectionState
 
 # For each event, this maps the current state to the next one. Any other combination is a bug.

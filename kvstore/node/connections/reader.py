@@ -23,7 +23,7 @@ from kvstore.node.connections.batch import Batch
 from kvstore.node.connections.connection import RECEIVE_BYTES, ClientConnection
 from kvstore.node.connections.tls_handshakes import TlsHandshakes
 from kvstore.node.execution.request_cost import SHORT_S
-from kvstore.node.execution.routing import FAST_PATH, LOCAL, choose_route
+from kvstore.node.execution.routing import Route, choose_route
 from kvstore.node.overload.client_pacers import ClientPacers
 from kvstore.node.service.barriers import Barrier, BarrierNeededError
 from kvstore.node.service.service import Service
@@ -204,9 +204,9 @@ class ClientReader:
         batch.step.schedule()
         route, request = choose_route(connection, received, batch.shortcut)
         if request is None:
-            return route is LOCAL and self._try_run_local(connection)
+            return route is Route.LOCAL and self._try_run_local(connection)
         connection.transition("begin_batch")
-        if route is FAST_PATH and request.size == 1:
+        if route is Route.FAST_PATH and request.size == 1:
             batch.add(request)  # One GET or SET is always short, so its cost needs no estimate.
         else:
             batch.add_in_turn(request)

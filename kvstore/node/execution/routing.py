@@ -52,10 +52,6 @@ class Route(Enum):
     THREAD = auto()
 
 
-# Enum attribute access is five times slower in Python 3.11, and each request reads these.
-FAST_PATH, SIMPLE, ADMITTED, LOCAL, THREAD = Route
-
-
 class Connection(ReplyTarget, Protocol):
     """What routing needs of a ``ClientConnection``."""
 
@@ -82,7 +78,7 @@ def choose_route(
     if client.service.admin_changes.is_behind:
         # The command may have to wait for this node to catch up, and the event loop can't wait.
         connection.items += parse_commands([*received])
-        return THREAD, None
+        return Route.THREAD, None
 
     # The client's commands can't execute together with other clients' commands in three cases:
     #
@@ -103,19 +99,19 @@ def choose_route(
         and type(received) in FAST_PATH_TYPES
         and (request := _fast_path(connection, received, shortcut))
     ):
-        return FAST_PATH, request
+        return Route.FAST_PATH, request
 
     if received:
         connection.items += parse_commands([*received])
     if not 0 < len(connection.items) <= REQUEST_COMMANDS_MAX:
-        return THREAD, None
+        return Route.THREAD, None
     if may_skip_admission and (request := _take_simple(connection, received, shortcut)):
-        return SIMPLE, request
+        return Route.SIMPLE, request
     if may_batch and (request := _take_admitted(connection)):
-        return ADMITTED, request
+        return Route.ADMITTED, request
     if _can_answer_at_once(connection):
-        return LOCAL, None
-    return THREAD, None
+        return Route.LOCAL, None
+    return Route.THREAD, None
 
 
 def _is_stale_read(client: Client, kind: str) -> bool:

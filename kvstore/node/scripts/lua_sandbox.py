@@ -203,11 +203,8 @@ class Sandbox:
             return b"ERR Please specify at least one argument for this redis lib call", b"err"
         if self._failure is not None:
             return b"ERR the script has failed", b"err"
-        argv = []
         try:
-            # This is a plain loop, because in Python 3.11 a comprehension costs a function call.
-            for arg in args:
-                argv.append(arg if type(arg) is bytes else _to_argument(arg))  # noqa: PERF401
+            argv = [arg if type(arg) is bytes else _to_argument(arg) for arg in args]
         except BadRequestError as error:
             return error_text(error).encode(), b"err"
         try:

@@ -31,7 +31,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial
 from io import BytesIO
-from itertools import accumulate, chain, islice, pairwise, repeat
+from itertools import accumulate, batched, chain, pairwise, repeat
 from typing import Any, Final, NamedTuple
 
 from kvstore.protocol.arguments import DATABASES_MAX, INT64_MAX
@@ -204,7 +204,7 @@ def encode_argvs_in_pieces(
     yield _COMMANDS_HEADER.pack(_FORMAT_COMMANDS, now_ms, len(commands), sum(map(len, commands)))
     sizes = map(len, chain(commands, chain.from_iterable(commands)))
     # While a size is packed, it takes about ten times its four bytes.
-    while some := [*islice(sizes, piece_bytes // 40)]:
+    for some in batched(sizes, piece_bytes // 40):
         yield struct.pack(f">{len(some)}I", *some)
     piece = bytearray()
     for arg in chain.from_iterable(commands):

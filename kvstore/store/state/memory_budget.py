@@ -23,7 +23,8 @@ from kvstore.settings.config import Mistake
 from kvstore.settings.validation import tiny_memory_warning
 from raft.core.limits import WINDOW_BYTES_MAX
 
-# The memory of Python, the server's code and a few dozen connections, with Python 3.11 to 3.13.
+# What is set aside for Python, the server's code and a few dozen connections. They really take about
+# 45 MiB, and 16 MiB of shared libraries. But a higher value would put full nodes above their limit.
 PROCESS_BYTES: Final = 40 << 20
 # The largest size of sqlite's page cache for the state file. It is large enough that a save writes
 # each page only once, even if it changes the page repeatedly. For example, a million new keys in

@@ -4,7 +4,7 @@ import tarfile
 from pathlib import Path
 from typing import Final
 
-from tests.raft.support.released import RELEASED, extract
+from tests.raft.support.released import RELEASED
 
 COMMITS: Final = tuple(release.commit for release in RELEASED.values())
 
@@ -12,5 +12,5 @@ COMMITS: Final = tuple(release.commit for release in RELEASED.values())
 def unpack(commit: str, directory: Path) -> float:
     """Unpack a release's recorded data directory, and return when its node was killed."""
     with tarfile.open(Path(__file__).with_name(f"{commit}.tar.xz")) as packed:
-        extract(packed, directory)
+        packed.extractall(directory)
         return max(member.mtime for member in packed)

@@ -310,9 +310,6 @@ def test_released_django_settings_still_work(
     pytest.importorskip("django_redis")
     start_machines(terminal)
     *_, task = (text for text in group("django") if "@task" in text)
-    if not any(map(pytest.importorskip("django").__version__.startswith, "6789")):
-        # The example says to do this before Django 6.
-        task = task.replace("from django.tasks", "from django_tasks")
     settings = "".join(text for text in group("django") if "@task" not in text)
     (terminal.directory / "site_settings.py").write_text(settings.replace("..., ", ""))
     (terminal.directory / "site_tasks.py").write_text(task)

@@ -1,4 +1,4 @@
-"""Our clients accept a CA without the key usage extension, which Python 3.13 refuses by default."""
+"""Our clients accept a CA without the key usage extension, which Python refuses by default."""
 
 import ssl
 
@@ -16,16 +16,7 @@ def context_of_redis(authority, **options):
 
 
 @pytest.fixture
-def authority(tmp_path, monkeypatch):
-    """Return a CA file, and make the default SSL context as strict as that of Python 3.13."""
-    create = ssl.create_default_context
-
-    def create_strict(**options):
-        context = create(**options)
-        context.verify_flags |= ssl.VERIFY_X509_STRICT
-        return context
-
-    monkeypatch.setattr(ssl, "create_default_context", create_strict)
+def authority(tmp_path):
     return make_certificates(tmp_path).authority
 
 

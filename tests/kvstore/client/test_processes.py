@@ -118,7 +118,7 @@ def interrupt_at(step: int, work: Callable[[], object], handler: Callable[[], ob
             caller and caller.f_code,
             caller and caller.f_lasti,
         )
-        # Newer Pythons run bytecodes without a line to finalize a generator expression. No signal
+        # Python runs bytecodes without a line to finalize a generator expression. No signal
         # handler runs there, and an exception would be ignored.
         is_finalizer = frame.f_code.co_name == "<genexpr>" and frame.f_lineno is None
         if event == "opcode" and location not in seen and not is_finalizer:

@@ -8,7 +8,6 @@ import socketserver
 import subprocess
 import sys
 import threading
-import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime, timedelta
@@ -21,11 +20,12 @@ import pytest
 import redis
 from asgiref.sync import async_to_sync
 from django.core.management import CommandError, call_command
+from django.tasks import task_backends
+from django.tasks.exceptions import TaskResultDoesNotExist
 from django.test import override_settings
-from packaging.requirements import Requirement
 
 from kvstore.django import tasks
-from kvstore.django.tasks import ClaimedTask, TaskBackend, TaskResultDoesNotExist, task_backends
+from kvstore.django.tasks import ClaimedTask, TaskBackend
 from kvstore.errors import NO_DATA_AT_WITNESS, UNKNOWN_AT_WITNESS
 from kvstore.protocol.resp import ReplyParser
 from kvstore.testing import Cluster
@@ -529,40 +529,3 @@ def _is_done(result: Any) -> bool:
     result.refresh()
     assert result.status != "FAILED", result.errors
     return bool(result.is_finished)
-
-
-# ---- Installation --------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("python", ["3.11", "3.12", "3.14"])
-def test_pip_extra_for_django_includes_the_tasks_package_on_every_python_version(
-    python: str,
-) -> None:
-    """Django 6 includes the tasks framework, but a pip marker can't test Django's version."""
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    wanted = map(Requirement, project["optional-dependencies"]["django"])
-    here = {"python_version": python, "python_full_version": f"{python}.1"}
-    found = {each.name for each in wanted if each.marker is None or each.marker.evaluate(here)}
-
-    assert found == {"django", "django-tasks", "redis"}
-
-
-@pytest.mark.slow
-def test_django_worker_says_what_to_install_if_the_tasks_package_is_missing() -> None:
-    """This runs in a subprocess, because the test process has already imported the package."""
-    program = """
-import sys
-import django
-from django.core.management import call_command
-django.VERSION = (5, 2, 0, "final", 0)
-sys.modules |= dict.fromkeys(("django.tasks", "django_tasks"))
-django.setup()
-call_command("kv_worker")
-"""
-    environ = {**os.environ, "DJANGO_SETTINGS_MODULE": "tests.support.django_settings"}
-    done = subprocess.run(
-        [sys.executable, "-c", program], cwd=ROOT, env=environ, capture_output=True, text=True
-    )
-
-    assert "CommandError: " in done.stderr
-    assert "pip install 'django-tasks" in done.stderr

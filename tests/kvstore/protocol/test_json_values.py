@@ -175,7 +175,7 @@ def test_value_that_cannot_be_safely_parsed_as_json_is_returned_as_text(
 def test_too_deeply_nested_json_never_reaches_the_recursive_decoder(
     text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On Python 3.13 the decoder would overflow the thread's stack and crash the process."""
+    """The decoder's own limit depends on the thread's stack, so nodes could disagree."""
     reader = Mock()
     monkeypatch.setattr("kvstore.protocol.json_values._JSON_WITHOUT_LOSS", reader)
 

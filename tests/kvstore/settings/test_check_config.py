@@ -5,7 +5,6 @@ import os
 import socket
 from pathlib import Path
 
-import psutil
 import pytest
 import trustme
 
@@ -242,11 +241,7 @@ def test_port_in_use_is_a_config_error_unless_the_node_itself_holds_it(check) ->
         running.close()
 
 
-def test_ports_of_a_running_node_are_found_even_with_an_old_psutil(tmp_path, monkeypatch) -> None:
-    if psutil.version_info >= (6,):
-        monkeypatch.setattr(psutil, "version_info", (5, 9, 0))
-        monkeypatch.setattr(psutil.Process, "connections", psutil.Process.net_connections)
-        monkeypatch.delattr(psutil.Process, "net_connections")
+def test_ports_of_a_running_node_are_found_by_its_lock_file(tmp_path) -> None:
     (lock := tmp_path / "lock").write_text(str(os.getpid()))
 
     with lock.open(), socket.create_server(("127.0.0.1", 0)) as listener:

@@ -332,7 +332,7 @@ def test_toml_syntax_error_names_the_line_but_not_its_value(toml, line):
 
 
 def test_unclosed_brace_in_the_config_file_is_reported_with_its_line_number(toml):
-    # From Python 3.15 on, an inline table may span lines, so the test needs a wrong bracket.
+    # An inline table may span lines, so the test needs a wrong bracket.
     assert "Unclosed inline table (at line 1" in refusal(toml('port = {a = "1"]\n'))
 
 

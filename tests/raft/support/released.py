@@ -86,7 +86,7 @@ def _unpack(version: str, to: Path) -> None:
     with tempfile.TemporaryDirectory(dir=to.parent) as scratch:
         tree = Path(scratch, "tree")
         with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as files:
-            extract(files, tree)
+            files.extractall(tree)
         for package in ("kvstore", "raft"):
             compileall.compile_dir(tree / package, quiet=2)
         try:
@@ -94,9 +94,3 @@ def _unpack(version: str, to: Path) -> None:
         except OSError:
             if not to.exists():  # if it exists, another process has unpacked the same release first
                 raise
-
-
-def extract(archive: tarfile.TarFile, directory: Path) -> None:
-    """Extract one of this project's archives. Python 3.11.2 (Debian 12) has no tar filters."""
-    archive.extraction_filter = getattr(tarfile, "data_filter", None)
-    archive.extractall(directory)

@@ -10,13 +10,9 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import close_old_connections
+from django.tasks import task_backends
 
-try:
-    from kvstore.django.tasks import TaskBackend, task_backends
-except ImportError as error:
-    IMPORT_ERROR = str(error)
-else:
-    IMPORT_ERROR = ""
+from kvstore.django.tasks import TaskBackend
 
 
 class Command(BaseCommand):
@@ -29,8 +25,6 @@ class Command(BaseCommand):
         parser.add_argument("--backend", default="default", help="its name in TASKS")
 
     def handle(self, *args: Any, queues: list[str], backend: str, **options: Any) -> None:
-        if IMPORT_ERROR:
-            raise CommandError(IMPORT_ERROR)
         tasks = task_backends[backend]
         if not isinstance(tasks, TaskBackend):
             hint = "set its BACKEND in TASKS to kvstore.django.tasks.TaskBackend"

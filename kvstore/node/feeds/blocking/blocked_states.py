@@ -43,8 +43,7 @@ class BlockedState(IntEnum):
     DONE = auto()
 
 
-# Module-level names for the states, because enum attribute access is five times slower in Python
-# 3.11.
+# These short names keep the transitions below readable.
 (
     NEW,
     CATCHING_UP,

@@ -14,7 +14,7 @@ in a script. ``kvstore/node/feeds/tracking/tracking_table.py`` maps keys to clie
 
 import threading
 from collections.abc import Callable, Iterable
-from itertools import islice
+from itertools import batched
 from typing import Final, Protocol
 
 from kvstore.node.feeds.tracking.invalidation_messages import (
@@ -148,8 +148,7 @@ class Tracker(ApplyObserver):
         """
         with self.lock:
             cache.awaits_reply, self._is_all_invalidated = True, False
-        left = iter(() if cache.mode.broadcasts else keys)
-        while chunk := [*islice(left, KEYS_PER_LOCK_MAX)]:
+        for chunk in batched(() if cache.mode.broadcasts else keys, KEYS_PER_LOCK_MAX):
             with self.lock:
                 self._send_invalidations(self.table.track(cache, chunk))
 

@@ -17,7 +17,7 @@ Source: the encodings were derived from dumps of Redis 6.2, 7.0, 8.6 and 8.8, an
 
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import chain, islice
+from itertools import batched, chain, islice
 from math import isnan
 from mmap import mmap
 from typing import Final, NamedTuple
@@ -816,8 +816,8 @@ def write_stream_pieces(
     """
     has_active_times = stream.has_active_times
     yield (b"\x15" if has_active_times else b"\x13") + write_length(-(-count // _NODE_ENTRIES))
-    left, first_id = iter(entries), 0
-    while node := [*islice(left, _NODE_ENTRIES)]:
+    first_id = 0
+    for node in batched(entries, _NODE_ENTRIES):
         first_id = first_id or node[0][0]
         yield write_string(_write_raw_stream_id(node[0][0])) + write_string(
             write_listpack(_stream_node_elements(node))

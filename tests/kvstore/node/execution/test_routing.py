@@ -14,25 +14,25 @@ from kvstore.node.connections.connection import ClientConnection
 from kvstore.node.connections.listener import TCPServer
 from kvstore.node.execution.admission import CONDITIONS, Condition, Shortcut
 from kvstore.node.execution.pipeline import REQUEST_COMMANDS_MAX
-from kvstore.node.execution.routing import ADMITTED, FAST_PATH, LOCAL, SIMPLE, THREAD, choose_route
+from kvstore.node.execution.routing import Route, choose_route
 from kvstore.protocol.resp import encode_request
 from kvstore.store.state.transactions import CommandQueue
 from raft.core.limits import STEP_ITEM_BYTES_MAX
 
 COMMANDS = ("SET k v", "GET k", "INCR n", "BLPOP q 0", "EVAL return 0", "KEYS *", "PING", "NOSUCH")
 ROUTES = {
-    "ordinary":          (FAST_PATH, FAST_PATH, SIMPLE,   ADMITTED, ADMITTED, THREAD, LOCAL,  LOCAL),
-    "in database 1":     (FAST_PATH, FAST_PATH, SIMPLE,   ADMITTED, ADMITTED, THREAD, LOCAL,  LOCAL),
-    "plain text":        (SIMPLE,    SIMPLE,    SIMPLE,   THREAD,   LOCAL,    THREAD, LOCAL,  LOCAL),
-    "restricted by ACL": (ADMITTED,  ADMITTED,  LOCAL,    LOCAL,    ADMITTED, THREAD, LOCAL,  LOCAL),
-    "not logged in":     (LOCAL,     LOCAL,     LOCAL,    LOCAL,    LOCAL,    LOCAL,  LOCAL,  LOCAL),
-    "after MULTI":       (LOCAL,     LOCAL,     LOCAL,    LOCAL,    LOCAL,    LOCAL,  LOCAL,  LOCAL),
-    "stale reads":       (FAST_PATH, THREAD,    SIMPLE,   ADMITTED, ADMITTED, THREAD, LOCAL,  LOCAL),
-    "tracking":          (FAST_PATH, FAST_PATH, SIMPLE,   THREAD,   ADMITTED, THREAD, THREAD, THREAD),
-    "tracking NOLOOP":   (THREAD,    THREAD,    THREAD,   THREAD,   THREAD,   THREAD, THREAD, THREAD),
-    "closing":           (THREAD,    THREAD,    THREAD,   THREAD,   THREAD,   THREAD, THREAD, THREAD),
-    "writes paused":     (THREAD,    THREAD,    THREAD,   THREAD,   THREAD,   THREAD, LOCAL,  LOCAL),
-    "disk full":         (LOCAL,     FAST_PATH, LOCAL,    ADMITTED, ADMITTED, THREAD, LOCAL,  LOCAL),
+    "ordinary":          (Route.FAST_PATH, Route.FAST_PATH, Route.SIMPLE,   Route.ADMITTED, Route.ADMITTED, Route.THREAD, Route.LOCAL,  Route.LOCAL),
+    "in database 1":     (Route.FAST_PATH, Route.FAST_PATH, Route.SIMPLE,   Route.ADMITTED, Route.ADMITTED, Route.THREAD, Route.LOCAL,  Route.LOCAL),
+    "plain text":        (Route.SIMPLE,    Route.SIMPLE,    Route.SIMPLE,   Route.THREAD,   Route.LOCAL,    Route.THREAD, Route.LOCAL,  Route.LOCAL),
+    "restricted by ACL": (Route.ADMITTED,  Route.ADMITTED,  Route.LOCAL,    Route.LOCAL,    Route.ADMITTED, Route.THREAD, Route.LOCAL,  Route.LOCAL),
+    "not logged in":     (Route.LOCAL,     Route.LOCAL,     Route.LOCAL,    Route.LOCAL,    Route.LOCAL,    Route.LOCAL,  Route.LOCAL,  Route.LOCAL),
+    "after MULTI":       (Route.LOCAL,     Route.LOCAL,     Route.LOCAL,    Route.LOCAL,    Route.LOCAL,    Route.LOCAL,  Route.LOCAL,  Route.LOCAL),
+    "stale reads":       (Route.FAST_PATH, Route.THREAD,    Route.SIMPLE,   Route.ADMITTED, Route.ADMITTED, Route.THREAD, Route.LOCAL,  Route.LOCAL),
+    "tracking":          (Route.FAST_PATH, Route.FAST_PATH, Route.SIMPLE,   Route.THREAD,   Route.ADMITTED, Route.THREAD, Route.THREAD, Route.THREAD),
+    "tracking NOLOOP":   (Route.THREAD,    Route.THREAD,    Route.THREAD,   Route.THREAD,   Route.THREAD,   Route.THREAD, Route.THREAD, Route.THREAD),
+    "closing":           (Route.THREAD,    Route.THREAD,    Route.THREAD,   Route.THREAD,   Route.THREAD,   Route.THREAD, Route.THREAD, Route.THREAD),
+    "writes paused":     (Route.THREAD,    Route.THREAD,    Route.THREAD,   Route.THREAD,   Route.THREAD,   Route.THREAD, Route.LOCAL,  Route.LOCAL),
+    "disk full":         (Route.LOCAL,     Route.FAST_PATH, Route.LOCAL,    Route.ADMITTED, Route.ADMITTED, Route.THREAD, Route.LOCAL,  Route.LOCAL),
 }  # fmt: skip
 
 
@@ -97,22 +97,22 @@ def test_each_kind_of_client_and_command_is_routed_to_the_expected_handler(
 @pytest.mark.parametrize(
     ("lines", "wanted", "left_count"),
     [
-        (["SET a 1", "SET b 2"], FAST_PATH, 0),
-        (["SET a 1", "INCR n"], SIMPLE, 0),
-        (["SET a 1", "GET a"], SIMPLE, 0),
-        (["SET a 1", "GET a", "MULTI", "INCR n", "EXEC"], ADMITTED, 0),
-        (["MULTI", "INCR n", "EXEC"], ADMITTED, 0),
-        (["MULTI", "INCR n", "EXPIRE n 9", "EXEC"] * 2, SIMPLE, 0),
-        (["MULTI", "INCR n", "GET n", "EXEC", "MULTI", "INCR n"], SIMPLE, 2),
-        (["MULTI", "INCR n", "GET n", "EXEC", "INCR n"], ADMITTED, 0),
-        (["MULTI", "GET n", "GET n", "EXEC"], ADMITTED, 0),
-        (["WATCH k", "GET k"], ADMITTED, 1),
-        (["MULTI", "INCR n"], LOCAL, 2),
-        (["PING", "GET k"], LOCAL, 2),
-        (["SUBSCRIBE news"], THREAD, 1),
-        (["WAIT 1 0"], THREAD, 1),
-        (["GET k"] * (REQUEST_COMMANDS_MAX + 1), THREAD, REQUEST_COMMANDS_MAX + 1),
-        ([f"EVAL {'-' * STEP_ITEM_BYTES_MAX} 0"], THREAD, 1),
+        (["SET a 1", "SET b 2"], Route.FAST_PATH, 0),
+        (["SET a 1", "INCR n"], Route.SIMPLE, 0),
+        (["SET a 1", "GET a"], Route.SIMPLE, 0),
+        (["SET a 1", "GET a", "MULTI", "INCR n", "EXEC"], Route.ADMITTED, 0),
+        (["MULTI", "INCR n", "EXEC"], Route.ADMITTED, 0),
+        (["MULTI", "INCR n", "EXPIRE n 9", "EXEC"] * 2, Route.SIMPLE, 0),
+        (["MULTI", "INCR n", "GET n", "EXEC", "MULTI", "INCR n"], Route.SIMPLE, 2),
+        (["MULTI", "INCR n", "GET n", "EXEC", "INCR n"], Route.ADMITTED, 0),
+        (["MULTI", "GET n", "GET n", "EXEC"], Route.ADMITTED, 0),
+        (["WATCH k", "GET k"], Route.ADMITTED, 1),
+        (["MULTI", "INCR n"], Route.LOCAL, 2),
+        (["PING", "GET k"], Route.LOCAL, 2),
+        (["SUBSCRIBE news"], Route.THREAD, 1),
+        (["WAIT 1 0"], Route.THREAD, 1),
+        (["GET k"] * (REQUEST_COMMANDS_MAX + 1), Route.THREAD, REQUEST_COMMANDS_MAX + 1),
+        ([f"EVAL {'-' * STEP_ITEM_BYTES_MAX} 0"], Route.THREAD, 1),
     ],
 )
 def test_first_commands_of_a_pipeline_decide_which_thread_runs_it(
