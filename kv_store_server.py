@@ -546,8 +546,7 @@ class Server:
             self._http.service = self._service
         self._clients.serve(self._service, self._crash)
         self._backups.start()
-        # The loaded objects are long-lived, so exempt them from garbage collection. Otherwise each
-        # full collection would scan every key, which takes 0.1 s for a million.
+        # The loaded objects are long-lived, so exempt them from garbage collection.
         gc.freeze()
         self._service.machine.local.system_key_hooks.add(gc.freeze)
         settings = self._settings

@@ -16,6 +16,7 @@ from itertools import chain, islice
 from typing import Final
 
 from kvstore.store.data.table.moved_objects import Originals, move_int
+from kvstore.store.data.table.untracked import untrack
 
 SHARDS: Final = 64
 
@@ -24,7 +25,7 @@ class AccessGeneration:
     """Maps a key's fingerprint (CRC-32) to its last access time in ms (LRU) or access count (LFU)."""
 
     def __init__(self) -> None:
-        self._shards: list[dict[int, int]] = [{} for _ in range(SHARDS)]
+        self._shards: list[dict[int, int]] = [untrack({}) for _ in range(SHARDS)]
 
     def __len__(self) -> int:
         return sum(map(len, self._shards))
@@ -63,7 +64,7 @@ class AccessGeneration:
         for number, shard in enumerate(self._shards):
             before = shard.copy()
             moved = dict(zip(map(move_int, before), before.values(), strict=True))
-            self._shards[number] = moved
+            self._shards[number] = untrack(moved)
             # Other threads may have written to the old dict while it was being copied. Add what
             # they wrote to the new dict.
             moved.update(shard.copy().items() - before.items())

@@ -36,6 +36,7 @@ from kvstore.store.data.table.records import (
     unpack_header,
 )
 from kvstore.store.data.table.scan_order import POSITION_BITS, POSITIONS, ScanOrder
+from kvstore.store.data.table.untracked import untrack
 
 _SHARD_BITS: Final = 9
 SHARDS: Final = 1 << _SHARD_BITS
@@ -73,15 +74,15 @@ class KeyTable:
         self.shard_at = self.shards * SHARDS
         # String values longer than EMBEDDED_BYTES_MAX, by shard number and key. They are kept as
         # objects of their own, so that a read can return one without copying it.
-        self._shared: defaultdict[int, dict[bytes, bytes]] = defaultdict(dict)
+        self._shared: defaultdict[int, dict[bytes, bytes]] = defaultdict(lambda: untrack({}))
         self.expiries = ExpiryIndex()
         self._scan_order: ScanOrder | None = None  # exists only while SCAN is in use
         # ---- Maintained by the keyspace, which knows what is in a value ----
         # The hashes that have expiring fields, sorted by when their next field expires.
         self.field_expiries = ExpiryIndex()
         self.expiring_hashes_count = 0
-        # This is a dict rather than a set, because the garbage collector skips dicts of bytes.
-        self.keys_with_blocks: dict[bytes, None] = {}
+        # This is a dict rather than a set, so that ``untrack`` can take it.
+        self.keys_with_blocks: dict[bytes, None] = untrack({})
 
     def __len__(self) -> int:
         return self.count
@@ -236,9 +237,11 @@ class KeyTable:
         The indexes are not copied, so the copy must not be changed.
         """
         copy = KeyTable()
-        copy.count, copy.shards = self.count, [shard.copy() for shard in self.shards]
+        copy.count, copy.shards = self.count, [untrack(shard.copy()) for shard in self.shards]
         copy.shard_at = copy.shards * (SHARDS // len(self.shards))
-        copy._shared.update((number, values.copy()) for number, values in self._shared.items())
+        copy._shared.update(
+            (number, untrack(values.copy())) for number, values in self._shared.items()
+        )
         for key in without:
             del copy.shard_at[crc32(key) >> SHARD_SHIFT][key]
             copy.count -= 1
@@ -350,7 +353,7 @@ class KeyTable:
 
     def _split(self) -> None:
         """Split the single dict of a small table into shards. ``shard_at`` is updated in place."""
-        shards: list[dict[bytes, bytes]] = [{} for _ in range(SHARDS)]
+        shards: list[dict[bytes, bytes]] = [untrack({}) for _ in range(SHARDS)]
         for key, record in self.shards[0].items():
             shards[crc32(key) >> SHARD_SHIFT][key] = record
         self.shard_at[:] = self.shards = shards
@@ -364,7 +367,7 @@ class KeyTable:
         """
         old, span = self.shards[number], SHARDS // len(self.shards)
         names = [*map(move_bytes, old)]
-        new = dict(zip(names, map(move_bytes, old.values()), strict=True))
+        new = untrack(dict(zip(names, map(move_bytes, old.values()), strict=True)))
         self.shard_at[number * span : (number + 1) * span] = [new] * span
         self.shards[number], self._scan_order = new, None
         yield (*in_arenas(old), *in_arenas(old.values()))

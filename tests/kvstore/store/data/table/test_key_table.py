@@ -104,6 +104,7 @@ def test_key_table_exposes_few_objects_to_the_garbage_collector() -> None:
     gc.collect(0)
 
     chunks = [chunk for part in table.expiries.parts()[1:] for chunk in part]
+    assert not any(map(gc.is_tracked, table.shards))
     assert not any(map(gc.is_tracked, gc.get_referents(*table.shards)))
     assert len(gc.get_referents(*filter(gc.is_tracked, chunks))) < 10_000 / 20
 
