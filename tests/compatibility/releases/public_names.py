@@ -9,6 +9,7 @@ import io
 import re
 import runpy
 import sys
+from annotationlib import Format
 from collections.abc import Iterator
 from contextlib import redirect_stdout, suppress
 from importlib import import_module
@@ -45,7 +46,8 @@ def list_names(path: str, value: object) -> Iterator[str]:
     if not getattr(value, "__module__", "").startswith(("kvstore", "raft")):
         return
     with suppress(TypeError, ValueError):
-        yield from (f"{path} {name}=" for name in inspect.signature(value).parameters)
+        signature = inspect.signature(value, annotation_format=Format.STRING)
+        yield from (f"{path} {name}=" for name in signature.parameters)
     if inspect.isclass(value):
         for name, member in inspect.getmembers_static(value):
             if not name.startswith("_") and not inspect.isclass(member):
