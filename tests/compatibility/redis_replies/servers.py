@@ -1,6 +1,5 @@
 """Sends request histories to Redis or to this store, and returns the raw replies."""
 
-import shutil
 import socket
 import subprocess
 from collections.abc import Iterator, Sequence
@@ -41,10 +40,11 @@ def redis_server(directory: Path) -> Iterator[Address]:
 
 def has_reported_redis() -> bool:
     """Whether the ``redis-server`` on the path is of the release that this store reports."""
-    if not shutil.which("redis-server"):
+    try:
+        done = subprocess.run(["redis-server", "--version"], capture_output=True, check=True)
+    except FileNotFoundError:  # It is not installed, or the simulator has imported this module.
         return False
-    banner = subprocess.run(["redis-server", "--version"], capture_output=True, check=True).stdout
-    return f" v={REDIS_VERSION.rpartition('.')[0]}.".encode() in banner
+    return f" v={REDIS_VERSION.rpartition('.')[0]}.".encode() in done.stdout
 
 
 needs_reported_redis = pytest.mark.skipif(
