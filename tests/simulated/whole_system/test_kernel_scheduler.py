@@ -1,5 +1,6 @@
 """Tests what only the simulated kernel has: CPU time, kills, freezes, seeds, and lock checks."""
 
+import asyncio
 import re
 import socket
 import sys
@@ -97,6 +98,22 @@ def test_simulated_cpu_work_delays_only_threads_of_the_same_process():
 
     assert pauses_s["same"] >= WORK_S
     assert pauses_s["other"] < 0.002
+
+
+@simulated
+def test_each_simulated_thread_keeps_its_own_event_loop_and_current_task():
+    before, after = {}, {}
+
+    async def block(name: str) -> None:
+        before[name] = asyncio.get_running_loop(), asyncio.current_task()
+        time.sleep(1)  # The other thread runs while this task is current.
+        after[name] = asyncio.get_running_loop(), asyncio.current_task()
+
+    programs = [start(lambda name=name: asyncio.run(block(name))) for name in "ab"]
+
+    assert [program.wait() for program in programs] == [0, 0]
+    assert after == before
+    assert len({*before["a"], *before["b"]}) == 4
 
 
 # ---- Kills and freezes -------------------------------------------------------------------------
