@@ -41,14 +41,29 @@ _EXACT_INTEGER_MAX: Final = 2**62  # Redis prints every digit of a whole number 
 
 def format_double(number: float) -> bytes:
     """Format a number as Redis does, with the fewest digits that parse back to it."""
+    return format_doubles((number,))[0]
+
+
+def format_doubles(numbers: Sequence[float]) -> list[bytes]:
+    """Format each number like ``format_double``, the usual ones without a Python call."""
+    # Python and Redis differ only in when they use an exponent. They agree on numbers between
+    # 0.001 and 10,000, on huge ones, and on those with fewer than seven decimal places.
+    return [
+        text.removesuffix(".0").encode()
+        if 0.001 <= (size := abs(number)) < 10_000.0
+        or size >= 1e25
+        or ("e" not in text and "." not in text[:-7])
+        else _format_unusual_double(number, text)
+        for number in numbers
+        for text in [float.__repr__(number)]
+    ]
+
+
+def _format_unusual_double(number: float, text: str) -> bytes:
+    """Format a number whose ``repr``, which is ``text``, may not be what Redis prints."""
     size = abs(number)
     if size.is_integer() and size <= _EXACT_INTEGER_MAX:
         return b"%.0f" % number
-    text = float.__repr__(number)
-    # Python and Redis differ in when they use an exponent. Redis does so if a number has seven
-    # decimal places or more, unless it is between 0.001 and 10,000.
-    if 0.001 <= size < 10_000.0 or ("e" not in text and "." not in text[:-7]):
-        return text.encode()
     if size > 1.0 and "e" not in text:  # such as a Unix time, which Decimal would slow down
         whole, _, fraction = text.partition(".")
         first = 2 if number < 0.0 else 1

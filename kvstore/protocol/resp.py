@@ -61,7 +61,7 @@ from kvstore.protocol.replies import (
     SimpleString,
     Verbatim,
     concatenated,
-    format_double,
+    format_doubles,
     reply_size_bytes,
     result_size_bytes,
 )
@@ -560,7 +560,7 @@ def _columns(items: Sequence[Any], protocol: int, slot: int) -> list[_Column]:
     if types == {Double}:
         # Most scores are small whole numbers, which one call can format together.
         is_whole = all(map(float.is_integer, items)) and max(map(abs, items)) < 1e17
-        digits = _format_all(b"%.17g", items) if is_whole else [*map(format_double, items)]
+        digits = _format_all(b"%.17g", items) if is_whole else format_doubles(items)
         return [b",", digits, _CRLF] if protocol == 3 else _string_columns(digits)
     widths = {*map(len, items)} if types <= ARRAY_TYPES else set()
     if len(widths) == 1 and (width := widths.pop()) <= _ARRAY_COLUMNS_MAX:
