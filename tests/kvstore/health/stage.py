@@ -83,12 +83,15 @@ class Stage:
                     lines.remove(next(each for each in lines if each[0] == found[2]))
         return [message for _, message in lines]
 
-    def await_tools(self, is_right: Callable[[str], object], *, without: str = "") -> None:
+    def await_tools(
+        self, is_right: Callable[[str], object], *, without: str = "", only: tuple[str, ...] = ()
+    ) -> None:
         wrong = {}
 
         def are_right() -> bool:
             nonlocal wrong
-            shown = self.outputs().items()
+            outputs = self.outputs()
+            shown = [(tool, outputs[tool]) for tool in only or outputs]
             wrong = {tool: text for tool, text in shown if tool != without and not is_right(text)}
             return not wrong
 

@@ -538,9 +538,9 @@ def test_every_monitoring_tool_shows_each_kind_of_problem_until_it_is_fixed(name
         stage.await_tools(lambda text: re.search(words, text), without="metrics")
         summary = code.summary.format(nodes="node3" if "{" in code.summary else "")
         summary = summary.replace("node3", "node2") if name == "clients_at_the_limit" else summary
-        shown = stage.outputs()
         verdict = "Healthy: " if code.severity is Severity.INFO else f"Degraded: {summary}."
-        assert all(verdict in shown[t] for t in ("STATUS", "top", "status")), shown
+        # On a busy machine, a passing NODE_SLOW can take the verdict's place for a moment.
+        stage.await_tools(lambda text: verdict in text, only=("STATUS", "top", "status"))
 
     stage.await_silence()
 
