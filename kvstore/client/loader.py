@@ -6,7 +6,8 @@ so the load starts over if the file has changed. A batch that was interrupted is
 is harmless.
 
 The small keys of a batch are stored by one MRESTORE, which writes all of them or none. If it writes
-none, for example because one of them exists, each key is stored by its own request.
+none, for example because one of them exists, each key is stored by its own request. Meanwhile, a
+thread parses the next batch.
 
 Rule: without ``force``, a load replaces nothing. It is refused if the cluster has any of the file's
 keys with another value, and it leaves out a key that somebody else creates while it runs or is
@@ -19,6 +20,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from functools import partial
@@ -189,9 +191,13 @@ def load(
         to_close.enter_context(_translate_rdb_errors(path, position))
         clients = {(client.database, False): client}
         noted: set[str] = set()
-        parsed = (_parse_json_line(line, key_field, client.database) for line in read_lines(file))
-        lines = _rdb_items(file, position) if is_dump else parsed
-        for batch in _batches(_reject_if_database_missing(line, databases) for line in lines):
+        lines = (
+            _rdb_items(file, position)
+            if is_dump
+            else (_parse_json_line(line, key_field, client.database) for line in read_lines(file))
+        )
+        batches = _batches(_reject_if_database_missing(line, databases) for line in lines)
+        for batch in to_close.enter_context(read_ahead(batches)):
             there = batch[0].database or (client.database if is_dump else 0)
             # If the cluster lacks this database, all items of the batch are marked as rejected, and
             # ``_store_batch`` only reports them. It still takes a client, so use the one for
@@ -374,6 +380,20 @@ def _parse_json_line(raw: bytes, key_field: str | None, database: int) -> _LoadI
 
 
 # ---- Batches -------------------------------------------------------------------------------------
+
+
+@contextmanager
+def read_ahead[T](pages: Iterator[T]) -> Iterator[Iterator[T]]:
+    """Give the pages, none of which is None. A thread reads the next while the caller has one."""
+    with ThreadPoolExecutor(1, thread_name_prefix="import-reader") as reader:
+
+        def take_pages() -> Iterator[T]:
+            coming = reader.submit(next, pages, None)
+            while (page := coming.result()) is not None:
+                coming = reader.submit(next, pages, None)
+                yield page
+
+        yield take_pages()
 
 
 def _batches(lines: Iterable[_LoadItem]) -> Iterator[list[_LoadItem]]:

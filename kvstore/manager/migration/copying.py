@@ -2,12 +2,11 @@
 
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Final
 
-from rich.markup import escape
-from rich.progress import Progress
+lazy from rich.markup import escape
+lazy from rich.progress import Progress
 
 from kvstore.client.terminal_output import escaped_line, safe_console
 
@@ -42,17 +41,3 @@ def batch_by_size(lengths: Iterable[tuple[bytes, int]]) -> Iterator[list[bytes]]
         size += length
     if batch:
         yield batch
-
-
-@contextmanager
-def read_ahead[T](pages: Iterator[T]) -> Iterator[Iterator[T]]:
-    """Give the pages, none of which is None. A thread reads the next while the caller has one."""
-    with ThreadPoolExecutor(1, thread_name_prefix="import-reader") as reader:
-
-        def take_pages() -> Iterator[T]:
-            coming = reader.submit(next, pages, None)
-            while (page := coming.result()) is not None:
-                coming = reader.submit(next, pages, None)
-                yield page
-
-        yield take_pages()

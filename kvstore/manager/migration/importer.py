@@ -8,7 +8,8 @@ from itertools import batched, chain
 from typing import Final
 
 from kvstore.client import KVStoreClient
-from kvstore.manager.migration.copying import progress_bar, read_ahead
+from kvstore.client.loader import read_ahead
+from kvstore.manager.migration.copying import progress_bar
 from kvstore.manager.migration.import_record import ImportedKey, ImportRecord
 from kvstore.manager.migration.import_source import ImportSource, SourceBatch, parse_libraries
 from kvstore.manager.migration.import_writer import ImportWriter, Write
