@@ -11,16 +11,16 @@ from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from rich.console import Console
-from rich.live import Live
-from rich.text import Text
+lazy from rich.console import Console
+lazy from rich.live import Live
+lazy from rich.text import Text
 
 from kvstore.client.terminal_output import escaped, print_error, print_text, safe_printer
 from kvstore.health.cluster_checks import ClusterStatus, cluster_headline
 from kvstore.manager.remote_cluster import ClusterOperator
-from kvstore.manager.status_table import render_status, render_stopped
 from kvstore.text.manual_links import ERROR_PREFIX, NamedCluster, cluster_command, complete_commands
 from kvstore.text.progress_reports import Report, silent
+lazy from kvstore.manager.status_table import render_status, render_stopped
 
 WATCH_INTERVAL_S: Final = 0.5
 

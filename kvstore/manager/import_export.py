@@ -28,10 +28,7 @@ from kvstore.client.json_collections import to_json
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, LoadError, load
 from kvstore.client.login import Login
 from kvstore.errors import KVError
-from kvstore.manager import acl_users, backups
-from kvstore.manager.migration import redis_import
 from kvstore.node.access.acl_file import is_acl_file
-from kvstore.node.persistence.snapshots import load_state_from_db_file
 from kvstore.protocol.json_values import check_json
 from kvstore.settings.address import Address
 from kvstore.settings.passwords import DEFAULT_USER
@@ -41,6 +38,9 @@ from kvstore.store.data.rdb.file_format import MAGIC, has_rdb_magic
 from kvstore.store.data.rdb_value_conversion import export_value
 from kvstore.text.progress_reports import ManagerError, Report, pluralize
 from raft.storage.disk import create_owner_only_file, sync, sync_directory
+lazy from kvstore.manager import acl_users, backups
+lazy from kvstore.manager.migration import redis_import
+lazy from kvstore.node.persistence.snapshots import load_state_from_db_file
 
 # ---- Export --------------------------------------------------------------------------------------
 

@@ -15,10 +15,8 @@ from kvstore.health.cluster_checks import ClusterStatus, able_voters, outage
 from kvstore.health.codes import Code
 from kvstore.health.dependencies import LUA, OK
 from kvstore.manager.deadline import Deadline
-from kvstore.manager.local_node_registry import LocalNode
 from kvstore.manager.node_client import RefusedError, current_login, query_node
 from kvstore.manager.status import collect_status, query_nodes, retry_overloaded
-from kvstore.manager.status_table import health_summary
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
 from kvstore.text import manual_links
@@ -27,9 +25,11 @@ lazy from kvstore.client import KVStoreClient
 lazy from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S
 lazy from kvstore.manager import acl_users, backups, import_export
 lazy from kvstore.manager.key_restore import DatabaseChoice, KeyRestore
+lazy from kvstore.manager.local_node_registry import LocalNode
 lazy from kvstore.manager.migration import migrate
 lazy from kvstore.manager.migration.source_cluster import SourceCluster
 lazy from kvstore.manager.point_in_time import PointInTimeRestore
+lazy from kvstore.manager.status_table import health_summary
 
 # How long to wait for a node's reply. This is enough for FAILOVER, because a leadership transfer
 # ends within one election timeout.

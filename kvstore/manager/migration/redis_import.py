@@ -22,7 +22,6 @@ from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, database_count
 from kvstore.client.login import Login
 from kvstore.client.terminal_output import safe_printer
 from kvstore.errors import AccessError, BadRequestError, KVError
-from kvstore.manager.migration.import_follower import Follower, check_can_be_followed
 from kvstore.manager.migration.import_record import ImportRecord
 from kvstore.manager.migration.import_source import ImportSource
 from kvstore.manager.migration.importer import Importer
@@ -32,6 +31,7 @@ from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.settings.address import Address
 from kvstore.text.manual_links import cluster_command
 from kvstore.text.progress_reports import ManagerError, Report, pluralize
+lazy from kvstore.manager.migration.import_follower import Follower, check_can_be_followed
 
 _CURE: Final = (
     "Stop what writes here, make these keys equal on both sides, and run the same command again. "
