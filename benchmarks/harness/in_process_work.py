@@ -23,6 +23,7 @@ from kvstore.version import PROGRAM
 # The last release has no packages ``store`` and ``node``.
 HAS_STORE_PACKAGE: Final = find_spec("kvstore.store") is not None
 if HAS_STORE_PACKAGE:
+    from kvstore.node.scripts.worker_protocol import ScriptBatchHeader
     from kvstore.store.commands.dispatch import COMMAND_FUNCTIONS
     from kvstore.store.data.engine.keyspace import Keyspace
     from kvstore.store.state.entry_payload import NO_ENVELOPE, encode_batch, encode_payload
@@ -30,6 +31,7 @@ if HAS_STORE_PACKAGE:
 else:
     from kvstore.commands.dispatch import COMMAND_FUNCTIONS
     from kvstore.data.engine.keyspace import Keyspace
+    from kvstore.scripts.worker_protocol import ScriptBatchHeader
     from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch, encode_payload
     from kvstore.state.store import KeyValueStore
 
@@ -158,23 +160,23 @@ def _script_batch(loops: int, *, is_first: bool = False) -> list[Argv]:
     """Return a batch that runs the script once: see ``kvstore/node/scripts/worker_protocol.py``."""
     sha = hashlib.sha1(_SCRIPT).hexdigest().encode()
     scripts = [[sha, _SCRIPT]] if is_first else []
-    head = [
-        b"TURN",
-        b"1",
-        b"0",
-        b"%d" % PROGRAM.level,
-        b"",
-        b"0",
-        b"ALL" if is_first else b"CHANGED",
-    ]
-    head += [b"%d" % len(scripts), b"0", b"%d" % (NOW_MS * 1000), b"0", b"0"]
-    if PROGRAM.level >= 9:
-        head += [b"0", b"0"] if PROGRAM.level >= 10 else [b""]  # no memory limit
-    if PROGRAM.level >= 12:
-        head += [b"%d" % NOW_MS]
+    header = ScriptBatchHeader(
+        rejection="",
+        forgets_rows=b"ALL" if is_first else b"CHANGED",
+        revision=1,
+        clock_offset_ms=0,
+        level=PROGRAM.level,
+        forgets_scripts=False,
+        scripts_count=len(scripts),
+        rows_count=0,
+        unix_us=NOW_MS * 1000,
+        time_digit=0,
+        wants_argv=False,
+        growth_bytes_max=0,
+    )
     request = [b"2", b"1", b"~* &* +@all", b"1", b"0"]
     command = [b"EVALSHA", sha, b"3", b"job:1", b"delayed", b"events", b"%d" % loops]
-    return [head, *scripts, request, command]
+    return [header.encode(), *scripts, request, command]
 
 
 def call_from_script() -> None:

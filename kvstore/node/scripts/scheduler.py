@@ -674,11 +674,13 @@ class ScriptScheduler:
             self.script_s_max if speculation is None else SHORT_SCRIPT_S,
         )
         if speculation is None:
-            self._predictor.record(encoder.scripts, has_written=any(batch.writes))
+            has_written = any(batch.writes)
+            self._predictor.record(encoder.scripts, has_written=has_written)
             batch.record_step_times(self._machine.slow_log)
-            batch.check_rewrites(self._machine.store, self._machine.disk.last)
-            if any(ceilings) and any(batch.writes):
-                yield from self._check_ceilings(batch, ceilings)
+            if has_written:
+                batch.check_rewrites(self._machine.store, self._machine.disk.last)
+                if any(ceilings):
+                    yield from self._check_ceilings(batch, ceilings)
         return batch
 
     def _check_ceilings(self, batch: ScriptBatch, ceilings: Ceilings) -> Task[None]:

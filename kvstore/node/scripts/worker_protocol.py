@@ -6,7 +6,7 @@ and runs no code. A *step* is one script, command or transaction. A *row* is a u
 a key with its value (the forms are listed below). The server starts a batch of scripts with this
 message:
 
-    TURN field*                             the header: see ``ScriptBatchHeader``
+    TURN rejection forgets_rows numbers     the header: see ``ScriptBatchHeader``
       sha code                              each script that the worker lacks
       row                                   each row that has changed or is a declared key
       protocol steps permissions touches blocked
@@ -109,15 +109,16 @@ _STALL_S: Final = 0.1
 class ScriptBatchHeader(NamedTuple):
     """The first command of a script batch: the state that its scripts see, and their limits."""
 
-    revision: int
-    clock_offset_ms: int
-    level: int  # the cluster level: the feature version that all members support
     # If the node is out of memory or disk space, the error for writes that add data. Otherwise "".
     rejection: str
-    forgets_scripts: bool  # whether the worker drops all cached scripts
     # What the worker must drop from its cached data: everything (b"ALL"), or just the keys and
     # blocks that earlier scripts have changed (b"CHANGED").
     forgets_rows: bytes
+    # The remaining fields are sent as numbers in one argument, so a flag arrives as 0 or 1.
+    revision: int
+    clock_offset_ms: int
+    level: int  # the cluster level: the feature version that all members support
+    forgets_scripts: bool  # whether the worker drops all cached scripts
     scripts_count: int  # the number of scripts that follow the header
     rows_count: int  # the number of data items (keys, blocks, ...) sent after the scripts
     # These two fields are for the TIME command. ``unix_us`` is the current time. The microseconds
@@ -132,43 +133,14 @@ class ScriptBatchHeader(NamedTuple):
     log_timestamp_ms: int = 0  # the timestamp of the last log entry
 
     def encode(self) -> Argv:
-        return [
-            b"TURN",
-            b"%d" % self.revision,
-            b"%d" % self.clock_offset_ms,
-            b"%d" % self.level,
-            self.rejection.encode(),
-            b"%d" % self.forgets_scripts,
-            self.forgets_rows,
-            b"%d" % self.scripts_count,
-            b"%d" % self.rows_count,
-            b"%d" % self.unix_us,
-            b"%d" % self.time_digit,
-            b"%d" % self.wants_argv,
-            b"%d" % self.growth_bytes_max,
-            b"%d" % self.needs_admission,
-            b"%d" % self.log_timestamp_ms,
-        ]
+        numbers = self[2:]
+        return b"TURN", self.rejection.encode(), self.forgets_rows, b"%d " * len(numbers) % numbers
 
     @classmethod
     def decode(cls, argv: Argv) -> ScriptBatchHeader:
         """The inverse of ``encode``."""
-        return cls(
-            revision=int(argv[1]),
-            clock_offset_ms=int(argv[2]),
-            level=int(argv[3]),
-            rejection=argv[4].decode(),
-            forgets_scripts=argv[5] != b"0",
-            forgets_rows=argv[6],
-            scripts_count=int(argv[7]),
-            rows_count=int(argv[8]),
-            unix_us=int(argv[9]),
-            time_digit=int(argv[10]),
-            wants_argv=argv[11] != b"0",
-            growth_bytes_max=int(argv[12]),
-            needs_admission=argv[13] != b"0",
-            log_timestamp_ms=int(argv[14]),
-        )
+        _, rejection, forgets_rows, numbers = argv
+        return cls._make((rejection.decode(), forgets_rows, *map(int, numbers.split())))
 
 
 class PipeError(Exception):

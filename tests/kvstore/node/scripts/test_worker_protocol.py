@@ -13,7 +13,7 @@ from kvstore.store.state.entry_payload import encode_argvs
 
 @pytest.mark.parametrize("flag", [False, True])
 def test_options_sent_to_the_lua_process_are_decoded_unchanged(flag):
-    header = ScriptBatchHeader(1, -2, 3, "OOM full", flag, b"ALL", 4, 5, 6, -1, not flag, 7)
+    header = ScriptBatchHeader("OOM full", b"ALL", 1, -2, 3, flag, 4, 5, 6, -1, not flag, 7)
 
     assert ScriptBatchHeader.decode(header.encode()) == header
 
