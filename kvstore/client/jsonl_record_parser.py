@@ -100,7 +100,7 @@ def _parse_object(found: dict[str, Any], text: str, now_ms: int) -> ParsedLine:
         key, kind = _choose_key_and_kind(found, fields, names, notes)
         name = names[kind]
     if kind == "value":
-        content: RdbValue = _parse_value(fields[kind], text, name, notes)
+        content: RdbValue = _parse_value(found, text, name, notes)
     else:
         content = _parse_exported_value(fields, kind)
     database = _optional_field(fields, "database", json_fields.parse_whole_number)
@@ -254,44 +254,45 @@ def _parse_exported_value(fields: dict[str, Any], kind: str) -> RdbValue:
     )
 
 
-def _parse_value(value: object, text: str, name: str, notes: set[str]) -> bytes:
-    """Return the bytes to store for the field ``value``.
+def _parse_value(found: dict[str, Any], text: str, name: str, notes: set[str]) -> bytes:
+    """Return the bytes to store for the field ``value``, which this line spells as ``name``.
 
     Raises ValueError if the value is not valid JSON. NaN is accepted, because Python's ``json``
     writes it, so an export may have it.
     """
-    if isinstance(value, dict | list):
+    value = found[name]
+    if isinstance(value, (dict, list)):
         try:
             _FINITE_JSON.encode(value)
         except ValueError:
             notes.add("A document with NaN or Infinity is no JSON: it is stored as text.")
         # Store the JSON text exactly as it is in the file. Encoding it again would round long
         # decimals, and turn 1.10 into 1.1.
-        return _raw_json_field_text(text, name).encode()
+        return _raw_json_field_text(found, text, name).encode()
     if isinstance(value, float):
-        value = FloatWithSourceText(_raw_json_field_text(text, name))
+        value = FloatWithSourceText(_raw_json_field_text(found, text, name))
     return text_or_json_bytes(value)
 
 
 _JSON: Final = json.JSONDecoder()
 _FINITE_JSON: Final = json.JSONEncoder(allow_nan=False, check_circular=False)
-_BLANKS: Final = re.compile(r"\s*")
+# What comes before a member's value in valid JSON: a brace or a comma, the name, and a colon.
+_BEFORE_VALUE: Final = re.compile(r'\s*[{,]\s*"(?:[^"\\]++|\\.)*+"\s*:\s*')
 
 
-def _raw_json_field_text(document: str, name: str) -> str:
-    """Return the source text of a JSON object's member. If the name repeats, the last wins."""
-    found = ""
-    at = document.index("{")
-    while document[at] != "}":
-        key, at = _JSON.raw_decode(document, _skip_blanks(document, at + 1))
-        start = _skip_blanks(document, document.index(":", at) + 1)
-        _, at = _JSON.raw_decode(document, start)
-        if key == name:
-            found = document[start:at]
-        at = _skip_blanks(document, at)
-    return found
+def _raw_json_field_text(found: dict[str, Any], document: str, name: str) -> str:
+    """Return the source text of a JSON object's member. If the name repeats, the last wins.
 
-
-def _skip_blanks(text: str, at: int) -> int:
-    found = _BLANKS.match(text, at)
-    return found.end() if found else at
+    ``found`` is the parsed ``document``, which must end with its closing brace.
+    """
+    text, end = "", 0
+    members = [*all_pairs(found)]
+    for number, (member, _) in enumerate(members, start=1):
+        before = _BEFORE_VALUE.match(document, end)
+        assert before is not None
+        start = before.end()
+        # The last value ends at the brace, so it need not be parsed again.
+        end = -1 if number == len(members) else _JSON.raw_decode(document, start)[1]
+        if member == name:
+            text = document[start:end].rstrip()
+    return text
