@@ -39,7 +39,7 @@ from kvstore.cli.actions import name_cluster, run
 from kvstore.cli.parsing import EXIT_USAGE, parse_subcommand
 from kvstore.client.terminal_output import escape_unencodable_output, print_error
 from kvstore.manager.backups import verify
-from kvstore.manager.manager import SERVER_SCRIPT, ClusterManager
+from kvstore.manager.manager import ClusterManager
 from kvstore.settings.config import ConfigError
 from kvstore.system.host_checks import foreign_files_hint, open_standard_streams
 from kvstore.system.process_arguments import hide_secrets
@@ -61,7 +61,7 @@ def main(argv: Sequence[str] | None = None, server_script: Path | None = None) -
     hide_secrets(args)
     options, server_args = _parse_args(args)
     try:
-        return run(options, server_args, server_script or SERVER_SCRIPT)
+        return run(options, server_args, server_script)
     except ConfigError as error:
         print_error(f"{ERROR_PREFIX}: {error}\nTry --help.")
         return EXIT_USAGE

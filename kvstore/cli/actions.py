@@ -37,14 +37,16 @@ lazy from kvstore.cli.output import (
 lazy from kvstore.cli.top_view import show_top
 lazy from kvstore.manager.backups import report_verification, verify
 lazy from kvstore.manager.local_node_registry import ClusterRecord, name_cluster_in
-lazy from kvstore.manager.manager import ClusterManager
+lazy from kvstore.manager.manager import SERVER_SCRIPT, ClusterManager
 lazy from kvstore.manager.point_in_time import PointInTimeRestore
 lazy from kvstore.manager.remote_cluster import ClusterOperator
 lazy from kvstore.node.access.acl_file import is_acl_file
 lazy from kvstore.settings.parsing import parse_settings
 
 
-def run(options: argparse.Namespace, server_args: Sequence[str] | None, server_script: Path) -> int:
+def run(
+    options: argparse.Namespace, server_args: Sequence[str] | None, server_script: Path | None
+) -> int:
     """Run the subcommand; returns the exit status."""
     secret_file = options.cluster_secret_file
     use_cluster_secret(ClusterSecret(secret_file) if secret_file else None)
@@ -98,7 +100,7 @@ def _warn_of_tiny_memory(server_args: Sequence[str] | None) -> None:
             print_error(f"Warning: {warning}")
 
 
-def _variable_names_local_cluster(options: argparse.Namespace, server_script: Path) -> bool:
+def _variable_names_local_cluster(options: argparse.Namespace, server_script: Path | None) -> bool:
     """Return whether KV_ENDPOINTS names the cluster that lives in the local data directory.
 
     If so, ``kv-cluster`` manages that cluster through its files and processes. That allows more
@@ -114,7 +116,7 @@ def _variable_names_local_cluster(options: argparse.Namespace, server_script: Pa
 
 
 def _local_manager(
-    options: argparse.Namespace, server_args: Sequence[str] | None, server_script: Path
+    options: argparse.Namespace, server_args: Sequence[str] | None, server_script: Path | None
 ) -> ClusterManager:
     """Return the manager for the data directory.
 
@@ -129,7 +131,7 @@ def _local_manager(
         options.data_dir,
         server_args,
         witness=bool(options.witness) and options.action != "add",
-        server_script=server_script,
+        server_script=server_script or SERVER_SCRIPT,
         start_timeout_s=options.timeout,
     )
     own = {str(node.address) for node in manager.nodes}

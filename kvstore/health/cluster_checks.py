@@ -15,8 +15,7 @@ from typing import Final
 
 from kvstore.health.codes import NOBODY_HEARS_CURE, OLD_MEMBER_CURE, Code, Severity
 from kvstore.health.dependencies import dependency_problems
-from kvstore.health.long_steps import Step, StepProgress, progress_text
-from kvstore.health.node_checks import loading_text
+from kvstore.health.long_steps import Step, StepProgress, loading_text, progress_text
 from kvstore.health.problems import (
     Problem,
     beside_a_majority,

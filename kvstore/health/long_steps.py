@@ -67,3 +67,8 @@ def progress_text(progress: StepProgress) -> str:
     """Return the text that follows a node's name, such as "is loading its data: 40%"."""
     text = _TEXTS.get(progress.step, f"is in the step {progress.step!r}")
     return text if progress.share is None else f"{text}: {progress.share:.0%}"
+
+
+def loading_text(share: float) -> str:
+    """Describe a starting node's progress, without its name. ``share`` is the fraction loaded."""
+    return progress_text(StepProgress(Step.LOADING, share)) if share else "is starting"

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 from kvstore.health.codes import Code
-from kvstore.health.long_steps import Step, StepProgress, progress_text
+from kvstore.health.long_steps import loading_text
 from kvstore.health.problems import Problem, version_problems
 from kvstore.text import manual_links
 from kvstore.text.units import format_bytes, format_duration
@@ -229,11 +229,6 @@ def _member_problems(facts: NodeFacts) -> Iterator[Problem]:
             yield Problem.of(Code.NODE_SLOW, text, name)
     for pair in status.cut_links:
         yield Problem.of(Code.LINK_CUT, f"{' and '.join(pair)} can't reach each other", *pair)
-
-
-def loading_text(share: float) -> str:
-    """Describe a starting node's progress, without its name. ``share`` is the fraction loaded."""
-    return progress_text(StepProgress(Step.LOADING, share)) if share else "is starting"
 
 
 def _is_gone(member: MemberStatus) -> bool:

@@ -24,7 +24,7 @@ from typing import Final
 import psutil
 
 from kvstore.client.login import Login
-from kvstore.health.node_checks import loading_text
+from kvstore.health.long_steps import loading_text
 from kvstore.health.reports import NodeReport
 from kvstore.manager.acl_users import login_for
 from kvstore.manager.last_start import find_last_start

@@ -10,6 +10,7 @@ from typing import Final
 
 import pytest
 
+from kvstore.manager.ports import find_free_ports
 from kvstore.startup import PROGRAMS
 from kvstore.version import VERSION
 from tests.support.program import ROOT
@@ -123,6 +124,16 @@ def test_help_of_kv_cluster_loads_neither_the_manager_nor_other_packages() -> No
 
     assert "kvstore.cli.parsing" in loaded
     assert not loaded & {"kvstore.manager.manager", "kvstore.client.client", "psutil", "rich"}
+
+
+def test_kv_cluster_with_endpoints_loads_neither_the_manager_nor_the_raft_node() -> None:
+    (port,) = find_free_ports(1)
+    argv = "import", "keys.jsonl", "--endpoints", f"127.0.0.1:{port}"
+    done = run("-X", "importtime", "cluster_manager.py", *argv)
+    loaded = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
+
+    assert "kvstore.manager.remote_cluster" in loaded
+    assert not loaded & {"kvstore.manager.manager", "raft.driver.driver", "rich"}
 
 
 def test_node_imports_all_of_its_own_modules_at_the_start() -> None:

@@ -16,8 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.errors import NoPrimaryError
-from kvstore.health.long_steps import Step, StepProgress
-from kvstore.health.node_checks import loading_text
+from kvstore.health.long_steps import Step, StepProgress, loading_text
 from kvstore.node.persistence.state_loading import LoadProgress
 from kvstore.store.commands.text_protocol import encode_line
 from kvstore.system.sd_notify import extend_start_timeout
