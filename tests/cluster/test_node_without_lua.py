@@ -157,6 +157,7 @@ def test_primary_without_lua_stays_until_it_gets_a_script(has_run_script) -> Non
         eventually(lambda: cluster.find_primary() in bare, "a node without Lua leads")
         first.start()
         cluster.await_ready()
+        time.sleep(2)  # The node is ready a moment before the primary knows that it could lead.
         return cluster.primary()
 
     if has_run_script:
