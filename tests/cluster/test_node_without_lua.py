@@ -162,9 +162,12 @@ def test_primary_without_lua_stays_until_it_gets_a_script(has_run_script) -> Non
 
     if has_run_script:
         first.call("SCRIPT", "LOAD", "return 1")
-        while not all("higher priority" in node.log() for node in bare):
-            assert replace_first().call("EVAL", "return redis.call('DEL', 'k')", 0) == 0
     primary = replace_first()
+    # Go on until a node leads that has handed over for a script in an earlier term.
+    while has_run_script and "higher priority" not in primary.log():
+        assert primary.call("EVAL", "return redis.call('DEL', 'k')", 0) == 0
+        assert "higher priority" in primary.log()
+        primary = replace_first()
     time.sleep(30)
 
     assert cluster.primary() is primary is not first
