@@ -133,16 +133,19 @@ def _tables(report: Document, console: Console) -> Iterator[Table]:
     for column, rows in (("database", report["databases"]), ("type", report["types"])):
         cells = [usage_cells(str(row[column]), row) for row in rows]
         yield _table((column, *_USAGE_TITLES), cells, console)
-    cells = [
-        usage_cells(f"{row['prefix']}*" if row["prefix"] else "(other keys)", row)
-        for row in report["prefixes"]
-    ]
+    cells = [usage_cells(_prefix_label(row), row) for row in report["prefixes"]]
     if report["unreadable"]["keys"]:
         cells.append(usage_cells("(keys that you may not read)", report["unreadable"]))
     yield _table(("prefix", *_USAGE_TITLES), cells, console)
     if cells := [*map(key_cells, report["largest_keys"])]:
         titles = "largest keys", "database", "type", "length", "memory", "share", "TTL"
         yield _table(titles, cells, console)
+
+
+def _prefix_label(row: Document) -> str:
+    if not row["prefix"]:
+        return "(other keys)"
+    return f"{'  ' * row['depth']}{'of which ' if row['depth'] else ''}{row['prefix']}*"
 
 
 def _table(titles: Sequence[str], rows: Sequence[Sequence[str]], console: Console) -> Table:

@@ -16,9 +16,9 @@ from kvstore.node.peers.cluster_query import ClusterQuery
 from kvstore.node.server_commands.info import memory_stats
 from kvstore.node.server_commands.registration import handles
 from kvstore.node.service.service import Service
-from kvstore.protocol.arguments import parse_database, parse_int, syntax_error
+from kvstore.protocol.arguments import decode_arg, parse_database, parse_int, syntax_error
 from kvstore.protocol.replies import OK, Argv, Reply, Verbatim
-from kvstore.store.commands.memory_report import Document, summarize_page
+from kvstore.store.commands.memory_report import PREFIXES_COUNT, Document, summarize_page
 from kvstore.store.data.engine.scan_options import parse_cursor
 from kvstore.store.data.key_sizes import LARGE_BYTES_MIN, page_of_keys, page_of_large_keys
 from kvstore.store.state.memory_budget import data_bytes_max
@@ -51,6 +51,7 @@ def overview(service: Service) -> Document:
     lookups_count = sum(hits) + sum(misses)
     return {
         "node_id": service.node.identity.node_id,
+        "cluster_level": service.store.cluster_level.level,
         "used_bytes": service.memory.used_bytes,
         "limit_bytes": service.memory.bytes_max or None,
         "data_bytes": service.store.memory_bytes,
@@ -79,7 +80,8 @@ def overview(service: Service) -> Document:
 @handles("MEMORY SCAN")
 def _scan(client: Client, argv: Argv) -> Reply:
     database, position = parse_database(argv[2]), parse_cursor(argv[3])
-    stratum, large_bytes = _parse_stratum(argv[4:])
+    options, chosen = _split_off_prefixes(argv[4:])
+    stratum, large_bytes = _parse_stratum(options)
     machine = client.service.machine
     with machine.lock:
         keys = machine.store.databases[machine.store.databases.check(database)]
@@ -89,8 +91,21 @@ def _scan(client: Client, argv: Argv) -> Reply:
             sizes, position = page_of_keys(keys, position)
     if stratum == b"SMALL":
         sizes = (size for size in sizes if not size.is_large(large_bytes))
-    page = summarize_page(sizes, _read_permission(client, database))
+    page = summarize_page(sizes, _read_permission(client, database), chosen)
     return json.dumps({"cursor": position, **page}).encode()
+
+
+def _split_off_prefixes(options: Argv) -> tuple[Argv, list[str]]:
+    """Parse ``[PREFIXES prefix ...]``, the last option of MEMORY SCAN, by which it groups the keys.
+
+    Return the options before it, and the prefixes. Raises BadRequestError.
+    """
+    for at, option in enumerate(options):
+        if option.upper() == b"PREFIXES":
+            if not 1 <= len(prefixes := options[at + 1 :]) <= PREFIXES_COUNT:
+                raise BadRequestError(f"PREFIXES takes 1 to {PREFIXES_COUNT} prefixes")
+            return options[:at], [*map(decode_arg, prefixes)]
+    return options, []
 
 
 def _parse_stratum(options: Argv) -> tuple[bytes, int]:

@@ -5,15 +5,15 @@ A key's *prefix* is the part of its name before the first id: ``bull:mail:`` for
 tiny prefixes. So a prefix with little memory is *rolled up* into its parent, for example
 ``user:alice:`` into ``user:``. The root is the empty prefix.
 
-In the literature, the prefixes that remain are called hierarchical heavy hitters.
+A ``UsageTable`` of prefixes counts each key once. The report's rows overlap instead (``nest``): each
+counts all keys that begin with its prefix.
 """
 
 import re
 import struct
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping
 from functools import reduce
-from itertools import pairwise
 from typing import Final, NamedTuple
 
 PREFIX_CHARS_MAX: Final = 128
@@ -31,6 +31,9 @@ _PREFIX: Final = re.compile(
 # A prefix is reported only if it has at least this fraction of all bytes.
 _TOP_LEVEL_SHARE_MIN: Final = 0.001
 _NESTED_SHARE_MIN: Final = 0.01
+# A nested prefix also needs this fraction of its parent's bytes. Otherwise it is probably one of
+# many alike, such as the shards of a cache.
+_PARENT_SHARE_MIN: Final = 0.05
 # A nested prefix such as ``user:alice:`` is reported only if it has many keys or large keys. A few
 # small keys probably describe a single object, which is not worth its own line in the report.
 _NESTED_KEYS_MIN: Final = 10
@@ -111,66 +114,103 @@ def _parent(prefix: str) -> str:
     return prefix_of(prefix[:-1])
 
 
-def _roll_up(prefixes: UsageTable, is_kept: Callable[[str, Usage], bool]) -> UsageTable:
-    """Return a new table in which each prefix that fails ``is_kept`` is merged into its parent.
+def ends_in_separator(prefix: str) -> bool:
+    """Return whether ``prefix_of`` keeps this prefix for every key that begins with it.
 
-    For example, ``user:alice:`` and ``user:bob:`` become ``user:``. If all of a parent's keys come
-    from one child, the entry keeps the child's name. This empties ``prefixes``.
+    That is not so for ``user``: the key ``username`` has no prefix.
     """
-    by_length: defaultdict[int, list[str]] = defaultdict(list)
+    return prefix_of(prefix) == prefix
+
+
+def longest_match(name: str, prefixes: Iterable[str]) -> str:
+    """Return the longest of ``prefixes`` that ``name`` begins with, or "" if there is none."""
+    return max(filter(name.startswith, prefixes), key=len, default="")
+
+
+def _children_first(prefixes: UsageTable) -> Iterator[tuple[str, str]]:
+    """Yield each prefix but the root with its parent, the longest first.
+
+    Parents that the caller adds to the table meanwhile are yielded too.
+    """
+    by_length: defaultdict[int, set[str]] = defaultdict(set)
     for prefix in prefixes:
-        by_length[len(prefix)].append(prefix)
-    kept, child_names = UsageTable(), dict[str, str]()
+        by_length[len(prefix)].add(prefix)
     for length in range(PREFIX_CHARS_MAX, 0, -1):
-        for prefix in by_length.pop(length, ()):
-            name, usage = child_names.pop(prefix, prefix), prefixes.pop(prefix)
-            if is_kept(prefix, usage):
-                kept.add(name, usage)
-                continue
-            parent = _parent(prefix)
+        for prefix in sorted(by_length.pop(length, ())):
+            yield prefix, (parent := _parent(prefix))
             if parent in prefixes:
-                child_names.pop(parent, None)
-            else:
-                child_names[parent] = name
-                by_length[len(parent)].append(parent)
-            prefixes.add(parent, usage)
-    if "" in prefixes:
-        kept.add("", prefixes.pop(""))
-    return kept
+                by_length[len(parent)].add(parent)
 
 
-def compact(prefixes: UsageTable, count_max: int) -> UsageTable:
-    """Merge small prefixes into their parents, and return the result. Empties ``prefixes``.
+def compact(prefixes: UsageTable, count_max: int) -> None:
+    """Roll up small prefixes until at most ``count_max`` remain, not counting the root.
 
-    At most ``count_max`` prefixes remain, not counting the empty prefix.
+    A prefix that is rolled up and comes again later has lost its earlier keys. So the table is
+    still good for choosing the rows of a report, but no longer for their figures.
     """
     bytes_min = prefixes.total.bytes / count_max
-    return _roll_up(prefixes, lambda _, usage: usage.bytes >= bytes_min)
+    for prefix, parent in _children_first(prefixes):
+        if prefixes[prefix].bytes < bytes_min:
+            prefixes.add(parent, prefixes.pop(prefix))
 
 
-def take_significant(prefixes: UsageTable, count_max: int) -> UsageTable:
-    """Return a table of at most ``count_max`` key prefixes that use a notable share of memory.
+def choose_significant(prefixes: UsageTable, count_max: int) -> list[str]:
+    """Return at most ``count_max`` prefixes whose keys use a notable share of memory.
 
-    The other prefixes are merged into their parents. The empty prefix "" collects what is left, and
-    does not count toward ``count_max``. This empties ``prefixes``.
+    If all keys of a prefix belong to one child, the child stands for both.
     """
-    total_bytes = prefixes.total.bytes
+    totals, children_counts = UsageTable(), Counter[str]()
+    totals.add_all(prefixes)
+    for prefix, parent in _children_first(totals):
+        totals.add(parent, totals[prefix])
+        children_counts[parent] += 1
 
-    def is_significant(prefix: str, usage: Usage) -> bool:
-        if not _parent(prefix):
-            return usage.bytes >= _TOP_LEVEL_SHARE_MIN * total_bytes
-        return usage.bytes >= _NESTED_SHARE_MIN * total_bytes and (
-            usage.keys >= _NESTED_KEYS_MIN or usage.bytes >= _NESTED_MEAN_BYTES_MIN * usage.keys
+    def is_significant(prefix: str) -> bool:
+        usage, parent = totals[prefix], _parent(prefix)
+        if not parent:
+            return usage.bytes >= _TOP_LEVEL_SHARE_MIN * totals[""].bytes
+        if is_only_a_path(parent):
+            return is_significant(parent)
+        return (
+            usage.bytes >= _NESTED_SHARE_MIN * totals[""].bytes
+            and usage.bytes >= _PARENT_SHARE_MIN * totals[parent].bytes
+            and (
+                usage.keys >= _NESTED_KEYS_MIN or usage.bytes >= _NESTED_MEAN_BYTES_MIN * usage.keys
+            )
+            and is_significant(parent)
         )
 
-    rows = _roll_up(prefixes, is_significant)
-    while len(rows.keys() - {""}) > count_max:
-        smallest = min(_leaves(rows), key=lambda prefix: rows[prefix].bytes)
-        rows.add(_parent(smallest), rows.pop(smallest))
-    return rows
+    def is_only_a_path(prefix: str) -> bool:
+        return prefix not in prefixes and children_counts[prefix] == 1
+
+    found = (each for each in totals if each and not is_only_a_path(each) and is_significant(each))
+    return sorted(found, key=lambda prefix: (-totals[prefix].bytes, prefix))[:count_max]
 
 
-def _leaves(prefixes: UsageTable) -> Iterator[str]:
-    """Return the prefixes that are not the beginning of another prefix in the table."""
-    pairs = pairwise([*sorted(prefixes), ""])
-    return (prefix for prefix, following in pairs if not following.startswith(prefix))
+class Row(NamedTuple):
+    """A row of the report's table of prefixes."""
+
+    prefix: str
+    depth: int  # the number of rows that include this one
+    usage: Usage
+
+
+def nest(prefixes: UsageTable, chosen: list[str]) -> list[Row]:
+    """Return a row for each chosen prefix, with the usage of all prefixes that begin with it.
+
+    The largest row comes first, and each is followed by the rows that it includes. A row with the
+    prefix "" has the keys that are in no other row.
+    """
+    totals = UsageTable()
+    for prefix, usage in prefixes.items():
+        for row in [*filter(prefix.startswith, chosen)] or [""]:
+            totals.add(row, usage)
+
+    def rows_of(names: list[str], depth: int) -> Iterator[Row]:
+        for name in names:
+            if not name or not longest_match(name[:-1], names):
+                yield Row(name, depth, totals[name])
+                included = [each for each in names if name and each[:-1].startswith(name)]
+                yield from rows_of(included, depth + 1)
+
+    return [*rows_of(sorted(totals, key=lambda name: (-totals[name].bytes, name)), 0)]

@@ -8,7 +8,10 @@ for each database. A purely random sample would be far off if a few keys held mo
 
 Rule 2: building a report takes bounded memory, however many keys and prefixes there are.
 
-Rule 3: the code holds few lists, dicts and tuples at a time. Many of them would trigger Python's
+Rule 3: a prefix's row counts all keys that begin with it. If one scan can't tell that number, it
+only chooses the prefixes, and a second scan counts their keys.
+
+Rule 4: the code holds few lists, dicts and tuples at a time. Many of them would trigger Python's
 garbage collector, which pauses the node.
 
 Key names are decoded to ``str``. A byte that is not UTF-8 becomes a lone surrogate (PEP 383). This
@@ -16,22 +19,26 @@ module does no I/O.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from heapq import heappush, heappushpop, nlargest
 from operator import itemgetter
 from typing import Any, Final
 
-from kvstore.protocol.arguments import decode_arg
+from kvstore.protocol.arguments import decode_arg, encode_arg
 from kvstore.protocol.replies import Argv
 from kvstore.store.commands.key_prefixes import (
     PREFIX_CHARS_MAX,
     Usage,
     UsageTable,
+    choose_significant,
     compact,
+    ends_in_separator,
+    longest_match,
+    nest,
     prefix_of,
-    take_significant,
 )
 from kvstore.store.data.key_sizes import LARGE_BYTES_MIN, PAGE_KEYS, KeySize
+from kvstore.version import CHOSEN_PREFIXES_LEVEL
 
 # How many keys to sample. If a prefix has 1 % of all keys, its estimate is then accurate to about
 # 10 %.
@@ -57,7 +64,9 @@ Progress = Callable[[int, int], object]
 # ---- On the node ---------------------------------------------------------------------------------
 
 
-def summarize_page(sizes: Iterable[KeySize], may_read: Callable[[bytes], bool] | None) -> Document:
+def summarize_page(
+    sizes: Iterable[KeySize], may_read: Callable[[bytes], bool] | None, chosen: Sequence[str]
+) -> Document:
     """Build the reply to MEMORY SCAN: the totals of one page of keys, and its largest keys.
 
     The keys are grouped by type and by whether they have a TTL. Each group has three lists of equal
@@ -65,6 +74,8 @@ def summarize_page(sizes: Iterable[KeySize], may_read: Callable[[bytes], bool] |
 
     ``may_read`` tells whether the user may read a key; None allows all keys. Other keys are counted
     too, but under the prefix null, to hide their names.
+
+    If prefixes are ``chosen``, each key counts under the longest of them that it begins with.
     """
     counts: defaultdict[tuple[str, bool], Counter[str | None]] = defaultdict(Counter)
     totals: defaultdict[tuple[str, bool], Counter[str | None]] = defaultdict(Counter)
@@ -74,11 +85,7 @@ def summarize_page(sizes: Iterable[KeySize], may_read: Callable[[bytes], bool] |
         prefix = None
         if may_read is None or may_read(key):
             name = decode_arg(key[:PREFIX_CHARS_MAX])
-            prefix = prefix_of(name)
-            if not prefix and name.isalpha() and size.is_large(LARGE_BYTES_MIN):
-                # Give a large key whose name is a single word, like Celery's queue ``celery``, a
-                # row of its own in the report, by using its whole name as the prefix.
-                prefix = name
+            prefix = longest_match(name, chosen) if chosen else _guess_prefix(name, size)
             (heappush if len(largest) < LARGEST_COUNT else heappushpop)(largest, (size_bytes, size))
         counts[type_name, has_ttl][prefix] += 1
         totals[type_name, has_ttl][prefix] += size_bytes
@@ -106,6 +113,11 @@ def summarize_page(sizes: Iterable[KeySize], may_read: Callable[[bytes], bool] |
     }
 
 
+def _guess_prefix(name: str, size: KeySize) -> str:
+    # A large key whose name is a single word, like Celery's queue ``celery``, gets a row of its own.
+    return name if name.isalpha() and size.is_large(LARGE_BYTES_MIN) else prefix_of(name)
+
+
 # ---- At the caller -------------------------------------------------------------------------------
 
 
@@ -115,6 +127,7 @@ class _Tally:
     def __init__(self) -> None:
         self.types = UsageTable()
         self.prefixes = UsageTable()
+        self.is_compacted = False
         # The keys that the user may not read. They are not grouped by prefix, which would reveal
         # their names.
         self.unreadable = Usage()
@@ -138,21 +151,30 @@ class _Tally:
         """Add the totals of another tally, multiplied by ``factor``."""
         self.types.add_all(other.types, factor)
         self.prefixes.add_all(other.prefixes, factor)
+        self.is_compacted |= other.is_compacted
         self.unreadable = self.unreadable.plus(other.unreadable, factor)
         self._limit_prefixes()
 
+    def can_count(self, chosen: Iterable[str]) -> bool:
+        """Return whether the tally tells how many keys begin with each of these prefixes."""
+        return not self.is_compacted and (
+            "" not in self.prefixes or all(map(ends_in_separator, chosen))
+        )
+
     def _limit_prefixes(self) -> None:
         if len(self.prefixes) > _TRACKED_PREFIXES_MAX:
-            self.prefixes = compact(self.prefixes, _COMPACTED_PREFIXES_MAX)
+            compact(self.prefixes, _COMPACTED_PREFIXES_MAX)
+            self.is_compacted = True
 
 
 class _Scan:
     """Scans the databases for one report, and accumulates the results."""
 
-    def __init__(self, ask: Ask, on_page: Callable[[int], object]) -> None:
+    def __init__(self, ask: Ask, on_page: Callable[[int], object], chosen: Sequence[str]) -> None:
         """``on_page`` is called after each page, with the number of keys examined so far."""
         self._ask = ask
         self._on_page = on_page
+        self._prefix_options = [b"PREFIXES", *map(encode_arg, chosen)] if chosen else []
         self.tally = _Tally()
         self.databases: defaultdict[int, Usage] = defaultdict(Usage)
         self.largest_keys: list[Document] = []
@@ -187,6 +209,7 @@ class _Scan:
         Stop early once ``is_enough(number of keys examined)`` is true. Return the totals, and
         whether the end of the database was reached.
         """
+        options = [*options, *self._prefix_options]
         tally, cursor, before = _Tally(), 0, self.examined_count
         while True:
             page = self._ask([b"MEMORY", b"SCAN", b"%d" % database, b"%d" % cursor, *options])
@@ -218,7 +241,6 @@ def build_report(
     The totals are estimated from a sample unless ``scans_all`` is set. Exceptions from ``ask`` and
     ``progress`` propagate.
     """
-    until_s = now_s() + SAMPLE_S_MAX
     overview = ask([b"MEMORY", b"OVERVIEW"])
     counts = {row["database"]: row["keys"] for row in overview["databases"]}
     share = 1 if scans_all else SAMPLE_KEYS / max(1, sum(counts.values()))
@@ -227,16 +249,31 @@ def build_report(
     }
     planned_count = sum(quotas.values())
     large_bytes = max(LARGE_BYTES_MIN, overview["data_bytes"] // _LARGE_KEYS_MAX)
-    scan = _Scan(ask, lambda count: progress(count, max(count, planned_count)))
 
-    def stops_at(quota: int) -> Callable[[float], bool]:
+    def stops_at(quota: int, until_s: float) -> Callable[[float], bool]:
         return lambda count: count > quota * (_LATE_SHARE if now_s() > until_s else 1)
 
-    for number, count in counts.items():
-        if scans_all or count <= PAGE_KEYS:
-            scan.scan_all(number)
-        else:
-            scan.sample(number, count, large_bytes, stops_at(quotas[number]))
+    def scan_databases(chosen: Sequence[str]) -> _Scan:
+        until_s = now_s() + SAMPLE_S_MAX
+        scan = _Scan(ask, lambda count: progress(count, max(count, planned_count)), chosen)
+        for number, count in counts.items():
+            if scans_all or count <= PAGE_KEYS:
+                scan.scan_all(number)
+            else:
+                scan.sample(number, count, large_bytes, stops_at(quotas[number], until_s))
+        return scan
+
+    scan = scan_databases(())
+    chosen = choose_significant(scan.tally.prefixes, PREFIXES_COUNT)
+    can_recount = overview.get("cluster_level", 0) >= CHOSEN_PREFIXES_LEVEL
+    if chosen and can_recount and not scan.tally.can_count(chosen):
+        scan = scan_databases(chosen)
+        # The exact figures may show that a prefix is small, or has only the keys of its child.
+        chosen = [
+            each
+            for each in choose_significant(scan.tally.prefixes, PREFIXES_COUNT)
+            if each in chosen
+        ]
     return overview | {
         "is_sample": scan.is_sample,
         "examined_keys": scan.examined_count,
@@ -244,7 +281,10 @@ def build_report(
         "total": _fields(scan.tally.types.total),
         "databases": _rows("database", scan.databases),
         "types": _rows("type", scan.tally.types),
-        "prefixes": _rows("prefix", take_significant(scan.tally.prefixes, PREFIXES_COUNT)),
+        "prefixes": [
+            {"prefix": prefix, "depth": depth, **_fields(usage)}
+            for prefix, depth, usage in nest(scan.tally.prefixes, chosen)
+        ],
         "unreadable": _fields(scan.tally.unreadable),
         "largest_keys": scan.largest_keys,
     }

@@ -20,11 +20,15 @@ ODD_NAME = b"[red]\x1b[2J\n:smile:\xff"
 WITNESS = "node3"
 
 
+def user_key(number: int) -> str:
+    return f"user:{number}" if number < 2000 else f"user:guest:{number}"
+
+
 @pytest.fixture(scope="module")
 def shared_trio() -> Iterator[Cluster]:
     with Cluster(*STEADY_TIMERS, witness=True) as cluster:
         with cluster.resp(cluster.primary()) as client:
-            client.ask("MSET", *(arg for n in range(3000) for arg in (f"user:{n}", "v")))
+            client.ask("MSET", *(arg for n in range(3000) for arg in (user_key(n), "v")))
             client.ask("RPUSH", ODD_NAME, *["x" * 1000] * 500)
             client.ask("SET", "long" * 1000, "v", "EX", "1000")
         yield cluster
@@ -48,6 +52,7 @@ def test_memory_report_fits_80_columns_and_escapes_key_names(trio: Cluster, caps
     assert "that are for data" in text
     assert "Every key was examined: 3,002 of 3,002." in text
     assert ["user:*", "3,000"] in [line.split()[:2] for line in text.splitlines()]
+    assert "\n  of which user:guest:* " in text
     assert r"[red]\u001b[2J\n:smile:\udcff" in text
     assert ["list", "500"] in [line.split()[2:4] for line in text.splitlines()]
     assert max(map(len, text.splitlines())) <= 80

@@ -3,7 +3,11 @@
 
 {  // a block, because all scripts of the page share one scope
 const NAME_CHARS_MAX = 200;
+const SILENCE_MS_MAX = 10000;  // a scan sends a line for every few hundred keys
 const percent = (part, whole) => `${(100 * part / Math.max(whole, 1)).toFixed(1)}%`;
+
+// The page's own errors are plain ones. The others come from the network, or from a timeout.
+const reasonOf = error => error.name === "Error" ? error.message : "this node does not answer.";
 
 async function fetchMemory(query, signal) {
   const answer = await fetchFromNode(`memory${query}`, {signal});
@@ -33,7 +37,7 @@ async function pollOverview() {
     showOverview(await (await fetchMemory("", AbortSignal.timeout(3000))).json());
     $("memory-known").hidden = false;
   } catch (error) {
-    say($("memory-use"), `The memory is not known: ${error.name === "Error" ? error.message : "this node does not answer."}`);
+    say($("memory-use"), `The memory is not known: ${reasonOf(error)}`);
     $("memory-known").hidden = true;
   }
   setTimeout(pollOverview, document.hidden ? 30000 : 3000);
@@ -51,7 +55,12 @@ function showReport(report) {
   const size = [["Memory", row => byteSize(row.bytes), "number"], ["Share", row => percent(row.bytes, total.bytes), "number"]];
   const usage = [["Keys", row => wholeNumber(row.keys), "number"], ...size, ["No TTL", row => percent(row.bytes_without_ttl, row.bytes), "number"]];
   const aside = text => make("span", {className: "quiet"}, text);
-  const prefixOf = ({prefix}) => prefix ? `${visible(prefix)}*` : aside(prefix === "" ? "other keys" : "keys that you may not read");
+  const prefixOf = ({prefix, depth}) => {
+    if (!prefix) return aside(prefix === "" ? "other keys" : "keys that you may not read");
+    const label = make("div", {}, depth ? aside("of which ") : "", `${visible(prefix)}*`);
+    label.style.paddingLeft = `${Math.min(depth, 4) * .75}em`;
+    return label;
+  };
   const nameOf = ({key}) => visible([...key].slice(0, NAME_CHARS_MAX).join("")) + ([...key].length > NAME_CHARS_MAX ? "…" : "");
   fillTable($("memory-prefixes"), [["Prefix", prefixOf, "text"], ...usage], [...report.prefixes, ...unreadable.keys ? [unreadable] : []], "");
   fillTable($("memory-largest"), [["Largest keys", nameOf, "text"], ["DB", row => String(row.database), "number"], ["Type", row => row.type],
@@ -70,15 +79,17 @@ async function* jsonLines(answer) {
   }
 }
 
-async function receiveReport(scan, signal) {
+async function receiveReport(scan, signal, onLine) {
   for await (const {progress, report, error} of jsonLines(await fetchMemory(`?scan=${scan}`, signal))) {
+    signal.throwIfAborted();
+    onLine();
     if (report) return report;
     if (error) throw new Error(error);
     const [examined, planned] = progress;
     Object.assign($("memory-progress"), {max: planned || 1, value: examined});
     say($("memory-count"), `${wholeNumber(examined)} of ${wholeNumber(planned)} keys`);
   }
-  throw new Error("the node has closed the connection");
+  throw new Error("the node has closed the connection.");
 }
 
 function showRunning(isRunning) {
@@ -89,15 +100,23 @@ function showRunning(isRunning) {
 }
 
 async function analyze(scan) {
-  const stop = new AbortController();
-  $("memory-stop").onclick = () => stop.abort();
+  const request = new AbortController();
+  let timer;
+  const restartTimer = () => {
+    clearTimeout(timer);
+    timer = setTimeout(() => request.abort(new DOMException("", "TimeoutError")), SILENCE_MS_MAX);
+  };
+  $("memory-stop").onclick = () => request.abort();
+  $("memory-report").hidden = true;
+  say($("memory-outcome"), "");
   showRunning(true);
+  restartTimer();
   try {
-    showReport(await receiveReport(scan, stop.signal));
+    showReport(await receiveReport(scan, request.signal, restartTimer));
   } catch (error) {
-    $("memory-report").hidden = true;
-    say($("memory-outcome"), stop.signal.aborted ? "Stopped." : `No report: ${error.message}`);
+    say($("memory-outcome"), request.signal.reason?.name === "AbortError" ? "Stopped." : `No report: ${reasonOf(error)}`);
   }
+  clearTimeout(timer);
   showRunning(false);
 }
 

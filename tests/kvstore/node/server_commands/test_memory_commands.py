@@ -13,6 +13,7 @@ import pytest
 import redis
 
 from kvstore.node.connections.listener import TCPServer
+from kvstore.protocol.arguments import encode_arg
 from kvstore.protocol.replies import Argv
 from kvstore.store.commands import key_prefixes, memory_report
 from kvstore.store.commands.key_prefixes import UsageTable
@@ -177,6 +178,58 @@ def test_memory_report_gives_a_large_unprefixed_key_its_own_row(admin: Any) -> N
     assert column(report_of(admin), "prefixes") == {"celery": 1, "": 1}
 
 
+@pytest.mark.parametrize("scans_all", [True, False])
+def test_row_of_a_prefix_includes_its_sub_prefixes(admin: Any, scans_all: bool) -> None:
+    set_all(admin, (f"cache:page:{b}:{n}" for b in range(30) for n in range(1000)))
+    set_all(admin, (f"session:{n}" for n in range(28_000)))
+
+    found = column(report_of(admin, scans_all=scans_all), "prefixes")
+
+    expected = {"cache:page:": 30_000, "session:": 28_000}
+    assert found == pytest.approx(expected, rel=0 if scans_all else 0.1)
+
+
+@pytest.mark.parametrize("tracked_max", [30, 10_000])
+@pytest.mark.parametrize("seed", range(8))
+def test_each_row_counts_exactly_the_keys_that_match_it(
+    admin: Any, monkeypatch: pytest.MonkeyPatch, seed: int, tracked_max: int
+) -> None:
+    monkeypatch.setattr(memory_report, "_TRACKED_PREFIXES_MAX", tracked_max)
+    monkeypatch.setattr(memory_report, "_COMPACTED_PREFIXES_MAX", tracked_max // 2)
+    rng, names = Random(seed), list[bytes]()
+    words = [b"user", b"users", b"user1", b"user123", b"job", b"7", b"\xff", "größe".encode()]
+    for database in range(3):  # They are scanned in turn, so some prefixes come late.
+        weights = [rng.random() ** 3 for _ in words]
+        parts = (rng.choices(words, weights, k=rng.randint(1, 5)) for _ in range(1000))
+        keys = {rng.choice([b":", b":", b"-", b""]).join(each) for each in parts}
+        run(admin, [f"SELECT {database}"])
+        admin.mset(dict.fromkeys(keys, "v") | {b"job": "x" * LARGE_BYTES_MIN})
+        names += keys | {b"job"}
+
+    rows = report_of(admin, scans_all=True)["prefixes"]
+
+    named = [(encode_arg(row["prefix"]), row) for row in rows if row["prefix"]]
+    assert 1 < len(named) <= memory_report.PREFIXES_COUNT
+    for at, (prefix, row) in enumerate(named):
+        assert row["keys"] == sum(name.startswith(prefix) for name in names), prefix
+        assert row["depth"] == sum(prefix.startswith(other) for other, _ in named[:at])
+    assert sum(row["keys"] for row in rows if not row["depth"]) == len(names)
+
+
+@pytest.mark.parametrize(("level", "count"), [(11, 200), (12, 201)])
+def test_memory_report_scans_again_only_if_all_nodes_can_count_chosen_prefixes(
+    admin: Any, level: int, count: int
+) -> None:
+    set_all(admin, ["username", *(f"user{n}" for n in range(200))])
+
+    def ask(argv: Argv) -> Any:
+        return json.loads(admin.execute_command(*argv)) | {"cluster_level": level}
+
+    report = build_report(ask, Mock(), lambda: 0, scans_all=True)
+
+    assert column(report, "prefixes")["user"] == count
+
+
 def test_memory_report_counts_each_unchanged_key_once_despite_concurrent_writes(admin: Any) -> None:
     """The new keys make the hash table split into shards during the scan."""
     set_all(admin, (f"stays:{n}" for n in range(5000)))
@@ -256,9 +309,9 @@ def test_memory_report_tracks_a_limited_number_of_key_prefixes(
     monkeypatch.setattr(memory_report, "_COMPACTED_PREFIXES_MAX", 100)
     tracked, collections = [], []
 
-    def compact(prefixes: UsageTable, count_max: int) -> UsageTable:
+    def compact(prefixes: UsageTable, count_max: int) -> None:
         tracked.append(len(prefixes))
-        return key_prefixes.compact(prefixes, count_max)
+        key_prefixes.compact(prefixes, count_max)
 
     monkeypatch.setattr(memory_report, "compact", compact)
     rng = Random(1)
@@ -349,6 +402,8 @@ def test_memory_scan_in_a_script_is_refused(admin: Any) -> None:
         ("0 x", "invalid cursor"),
         ("0 0 LARGE", "syntax error"),
         ("0 0 HUGE 100000", "syntax error"),
+        ("0 0 PREFIXES", "1 to 20 prefixes"),
+        ("0 0 PREFIXES" + " p" * 21, "1 to 20 prefixes"),
         ("0 0 SMALL 5", "at least 32768 bytes"),
     ],
 )

@@ -11,9 +11,10 @@ from kvstore.store.commands.key_prefixes import (
     PREFIX_CHARS_MAX,
     Usage,
     UsageTable,
+    choose_significant,
     compact,
+    nest,
     prefix_of,
-    take_significant,
 )
 
 
@@ -25,7 +26,7 @@ def tally(names: Iterable[str]) -> UsageTable:
 
 
 def counts(prefixes: UsageTable) -> dict[str, float]:
-    return {prefix: usage.keys for prefix, usage in take_significant(prefixes, 20).items()}
+    return {row.prefix: row.usage.keys for row in nest(prefixes, choose_significant(prefixes, 20))}
 
 
 @pytest.mark.parametrize(
@@ -92,7 +93,7 @@ def test_memory_report_gives_a_prefix_its_own_row_if_it_uses_much_memory() -> No
 
     found = counts(prefixes)
 
-    assert found == {"app:cache:": 1000, "app:queue:": 1, "app:": 3}
+    assert found == {"app:cache:": 1000, "app:queue:": 1, "app:": 1004}
 
 
 def test_memory_report_merges_small_prefixes_into_their_parent_prefix() -> None:
@@ -100,16 +101,29 @@ def test_memory_report_merges_small_prefixes_into_their_parent_prefix() -> None:
         f"shop:{letter}:{n}" for at, letter in enumerate(ascii_letters) for n in range(50 + at)
     )
 
-    found = counts(tally(names))
+    assert counts(tally(names)) == {"shop:": sum(range(50, 50 + len(ascii_letters)))}
 
-    assert found.keys() == {"shop:", *(f"shop:{letter}:" for letter in ascii_letters[-19:])}
-    assert sum(found.values()) == sum(range(50, 50 + len(ascii_letters)))
+
+def test_row_of_a_prefix_is_followed_by_the_rows_that_it_includes() -> None:
+    sizes = {"a:x:": 40, "a:y:m:": 30, "a:y:n:": 20, "b:": 60, "": 70}
+    prefixes = tally(f"{prefix}{n}" for prefix, count in sizes.items() for n in range(count))
+
+    rows = nest(prefixes, choose_significant(prefixes, 5))
+
+    assert [(row.depth, row.prefix, row.usage.keys) for row in rows] == [
+        (0, "a:", 90),
+        (1, "a:y:", 50),
+        (2, "a:y:m:", 30),
+        (1, "a:x:", 40),
+        (0, "", 70),
+        (0, "b:", 60),
+    ]
 
 
 def test_shortened_memory_report_still_counts_every_key() -> None:
     rare = (f"{a}:{b}:x" for a in ascii_letters for b in ascii_letters)
     prefixes = tally([*rare, *(f"job:{n}" for n in range(500))])
 
-    found = compact(prefixes, 10)
+    compact(prefixes, 10)
 
-    assert {prefix: usage.keys for prefix, usage in found.items()} == {"job:": 500, "": 52 * 52}
+    assert {prefix: usage.keys for prefix, usage in prefixes.items()} == {"job:": 500, "": 52 * 52}
