@@ -1,155 +1,117 @@
-// The status page's key browser and editor, on /keys and /command.
+// The status page's key search, on /keys, and the requests that the key editor shares with it.
 "use strict";
 
-// The stored key that the editor shows, as {key, text, isFixed}; null while a new key is entered.
-// isFixed means that the value can't be edited here.
-let opened = null;
+const REPLY_TIMEOUT_MS = 30000;
+const LISTED_KEYS_MAX = 500;
+const LISTED_NAME_CHARS_MAX = 200;
 
-const SHOWN_BYTES_MAX = 200000;
+// The node has certainly not executed the request. After any other error, it may have.
+class Refusal extends Error {}
 
-async function request(path, fields, options) {  // fetches JSON, for the selected database
-  const answer = await fetchFromNode(`${path}?${new URLSearchParams({database: $("database").value, ...fields})}`, options);
-  if (!answer.ok) throw new Error((await answer.text()).trim());
-  return answer.json();
+async function request(path, fields, options) {
+  const signal = AbortSignal.timeout(REPLY_TIMEOUT_MS);
+  const fail = () => { throw new Error("this node did not answer"); };
+  const answer = await fetchFromNode(`${path}?${new URLSearchParams(fields)}`, {...options, signal}).catch(fail);
+  if (answer.ok) return answer.json().catch(fail);
+  // A proxy in front of the node may have passed the request on before it failed.
+  if (answer.status >= 500 && answer.status !== 503) throw new Error(`the reply was HTTP status ${answer.status}`);
+  throw new Refusal((await answer.text().catch(fail)).trim());
 }
 
-async function ask(...words) {
-  const found = await request("command", {}, {method: "POST", headers: {"Content-Type": "application/json"}, body: JSON.stringify(words)});
-  if (found.status === "ERROR") throw new Error(found.code === "NOT_PRIMARY" ? "only the primary can do this" : found.message);
-  return found.value;
+async function runCommand(database, ...words) {
+  const body = JSON.stringify(words.map(String));
+  const reply = await request("command", {database}, {method: "POST", headers: {"Content-Type": "application/json"}, body});
+  if (reply.status === "OK") return reply.value;
+  if (reply.code === "UNKNOWN") throw new Error("the cluster did not confirm it in time");
+  throw new Refusal(reply.code === "NOT_PRIMARY" ? "only the primary can do this" : reply.message);
 }
 
-function allow() {  // enables only the controls that can be used now
-  const takesWrites = last && last.role === "PRIMARY";
-  $("value").readOnly = !takesWrites || Boolean(opened && opened.isFixed);
-  $("save").disabled = $("value").readOnly;
-  $("delete").disabled = !takesWrites || !opened;
-  say($("elsewhere"), ...takesWrites || !last ? [] : last.primary ? ["To change keys, open the page of the primary: ", pageOf(last.primary)] : ["Keys can't be changed while there is no primary."]);
+const reasonOf = error => error.message.replace(/\.?$/, ".");
+
+function escapeCharacter(character) {
+  const code = character.codePointAt(0), named = {"\n": "n", "\r": "r", "\t": "t", '"': '"', "\\": "\\"}[character];
+  if (named) return `\\${named}`;
+  return code < 128 ? `\\x${code.toString(16).padStart(2, "0")}` : `\\u{${code.toString(16)}}`;
 }
 
-function closeKey() {
-  opened = null;
-  $("key").value = $("value").value = "";
-  showAs(false);
-  allow();
+// A name that could be mistaken for another is quoted and escaped, as in redis-cli.
+function formatKey(key) {
+  if (!/^$|^[" ]| $|(?! )[\p{Cc}\p{Cf}\p{Cs}\p{Z}]/u.test(key)) return key;
+  return `"${visible(key.replace(/["\\]|(?! )[\p{Cc}\p{Cf}\p{Z}]/gu, escapeCharacter))}"`;
 }
 
-// Close the open key, or Delete would remove the key of the same name in the new database.
-$("database").addEventListener("change", () => {
-  closeKey();
-  $("found").replaceChildren();
-  say($("outcome"), "");
-  searchAgain();
-});
+// Tabs and line breaks stay as they are. Other control characters, and binary bytes, are escaped.
+const formatText = text => visible(text.replace(/(?![\t\n])\p{Cc}/gu, escapeCharacter));
 
-function rowOf({key, type, bytes, ttl_ms}) {  // a field is null if the user may not see it
+// The first characters of a text, without half of a surrogate pair at the end.
+const cutText = (text, length) => text.slice(0, length).replace(/[\ud800-\udbff]$/, "");
+
+function makeKeyRow(database, {key, type, bytes, ttl_ms}) {  // a field is null if the user may not see it
+  const name = formatKey(key), label = name.length > LISTED_NAME_CHARS_MAX ? `${cutText(name, LISTED_NAME_CHARS_MAX)}…` : name;
   return make("tr", {},
-    make("td", {}, make("button", {type: "button", onclick: event => choose(key, event.target)}, visible(key))),
+    make("td", {}, make("button", {type: "button", tabIndex: -1, key, onclick: () => openKey(database, key)}, label)),
     make("td", {}, type ?? ""),
     make("td", {className: "number"}, bytes === null ? "" : byteSize(bytes)),
     make("td", {className: "number"}, ttl_ms === null ? "" : ttl_ms === -1 ? "never" : duration(Math.max(0, ttl_ms) / 1000)));
 }
 
-let searches = 0;  // counts the searches, so that only the latest shows its result
-// Repeat the last search, if any. Keys are never listed before the user has asked for that.
-const searchAgain = () => searches && $("search").requestSubmit();
+let search = null;  // the latest search, as {database, match}; replies to earlier ones are dropped
 
-$("search").addEventListener("submit", async event => {
-  event.preventDefault();
-  const search = ++searches, match = $("pattern").value || "*";
+async function findKeys(match) {
+  const mine = search = {database: $("database").value, match};
+  const keys = new Map();
+  let cursor = "0", summary;
+  $("listing").ariaBusy = "true";
   try {
-    const keys = new Map();
-    let cursor = "0";
     do {
-      const found = await request("keys", {match, cursor});
-      if (search !== searches) return;
+      say($("count"), keys.size ? `Searching… ${plural(keys.size, "key")} so far` : "Searching…");
+      const found = await request("keys", {...mine, cursor});
+      if (search !== mine) return;
       for (const row of found.keys) keys.set(row.key, row);
       cursor = found.cursor;
-    } while (cursor !== "0" && keys.size < 500);
-    say($("count"), !keys.size ? (match === "*" ? "This database has no keys." : "No key matches. * finds all keys.") : cursor === "0" ? plural(keys.size, "key") : `The first ${keys.size} keys`);
-    $("found").replaceChildren(...[...keys.keys()].sort().map(key => rowOf(keys.get(key))));
-  } catch (error) { if (search === searches) say($("count"), error.message); }
-});
-
-// How the first elements of a collection are read, and the columns of its table.
-const ELEMENTS_MAX = 200;
-const pairs = flat => flat.flatMap((word, i) => i % 2 ? [] : [[word, flat[i + 1]]]);
-const COLLECTIONS = {
-  hash: {count: "HLEN", read: ["HSCAN", "0", "COUNT", ELEMENTS_MAX], names: ["Field", "Value"], rows: found => pairs(found[1])},
-  list: {count: "LLEN", read: ["LRANGE", "0", ELEMENTS_MAX - 1], names: ["Index", "Element"], rows: found => found.map((element, i) => [String(i), element])},
-  set: {count: "SCARD", read: ["SSCAN", "0", "COUNT", ELEMENTS_MAX], names: ["Member"], rows: found => found[1].map(member => [member])},
-  zset: {count: "ZCARD", read: ["ZRANGE", "0", ELEMENTS_MAX - 1, "WITHSCORES"], names: ["Member", "Score"], rows: pairs},
-  stream: {count: "XLEN", read: ["XREVRANGE", "+", "-", "COUNT", ELEMENTS_MAX], names: ["Time", "Id", "Fields"],
-    rows: found => found.map(([id, fields]) => [new Date(parseInt(id)).toLocaleString(), id, pairs(fields).map(pair => pair.join(": ")).join("\n")])},
-};
-
-async function showElements(key, type) {
-  const {count, read: [command, ...words], names, rows} = COLLECTIONS[type];
-  const [found, size] = await Promise.all([ask(command, key, ...words.map(String)), ask(count, key)]);
-  const shown = rows(found).slice(0, ELEMENTS_MAX);
-  $("elements").firstChild.replaceChildren(
-    make("thead", {}, make("tr", {}, ...names.map(name => make("th", {scope: "col"}, name)))),
-    make("tbody", {}, ...shown.map(row => make("tr", {}, ...row.map(cell => make("td", {}, visible(cell)))))));
-  return `A ${type === "zset" ? "sorted set" : type} of ${plural(size, "element")}${size > shown.length ? `, of which these are ${shown.length}` : ""}. It can't be changed here.`;
+    } while (cursor !== "0" && keys.size < LISTED_KEYS_MAX);
+    if (!keys.size) summary = match === "*" ? "This database has no keys." : "No key matches. * finds all keys.";
+    else summary = cursor === "0" ? plural(keys.size, "key") : `The first ${keys.size} keys`;
+  } catch (error) {
+    if (search !== mine) return;
+    keys.clear();
+    summary = `The search failed: ${reasonOf(error)}`;
+  }
+  $("listing").ariaBusy = "false";
+  say($("count"), summary);
+  $("found").replaceChildren(...[...keys.keys()].sort().map(key => makeKeyRow(mine.database, keys.get(key))));
+  markOpenKey();
 }
 
-function showAs(isCollection) {
-  $("elements").hidden = !isCollection;
-  $("text").hidden = isCollection;
+// Repeat the last search, if any. Keys are never listed before the user has asked for that.
+const searchAgain = () => search && findKeys(search.match);
+
+// The list is a single tab stop, so that the editor is one Tab away. The arrow keys move within it.
+function setTabStop(button) {
+  for (const each of $("found").querySelectorAll("button")) each.tabIndex = each === button ? 0 : -1;
 }
 
-async function choose(key, button) {
-  const database = $("database").value;
-  try {
-    const type = await ask("TYPE", key), isCollection = type in COLLECTIONS;
-    const told = isCollection ? await showElements(key, type) : "";
-    const [text, left] = await Promise.all([isCollection ? "" : ask("GETRANGE", key, "0", String(SHOWN_BYTES_MAX)), ask("TTL", key)]);
-    if (database !== $("database").value) return;
-    if (left === -2) throw new Error("This key no longer exists.");
-    for (const other of $("found").querySelectorAll("[aria-current]")) other.removeAttribute("aria-current");
-    button.setAttribute("aria-current", "true");
-    $("key").value = visible(key);
-    $("value").value = visible(text);
-    const isLong = new TextEncoder().encode(text).length > SHOWN_BYTES_MAX;
-    // A value that the form has altered, for example by dropping carriage returns, is not editable.
-    opened = {key, text, isFixed: isCollection || isLong || $("value").value !== text};
-    showAs(isCollection);
-    allow();
-    say($("outcome"), [
-      told,
-      isCollection ? "" : isLong ? "This is only the beginning of a long value, which can't be changed here."
-        : opened.isFixed ? "This value is binary, so it can't be changed here." : "",
-      left >= 0 ? `It expires in ${plural(left, "second")}, even if you change it.` : ""].join(" ").trim());
-  } catch (error) { say($("outcome"), error.message); }
+function markOpenKey() {
+  const buttons = [...$("found").querySelectorAll("button")];
+  const current = buttons.find(button => button.key === opened.key && search.database === opened.database);
+  for (const button of buttons) button.ariaCurrent = button === current ? "true" : null;
+  setTabStop(current ?? buttons[0]);
 }
 
-$("key").addEventListener("input", () => {
-  if (opened && opened.isFixed) $("value").value = "";
-  opened = null;
-  showAs(false);
-  allow();
-});
-$("editor").addEventListener("submit", async event => {
+$("found").addEventListener("keydown", event => {
+  const row = event.target.closest("tr"), {firstChild, lastChild} = $("found");
+  const next = {ArrowUp: row.previousSibling, ArrowDown: row.nextSibling, Home: firstChild, End: lastChild}[event.key];
+  if (!next) return;
   event.preventDefault();
-  const old = opened, key = old ? old.key : $("key").value, text = $("value").value;
-  if (old && old.text === text) return say($("outcome"), "Nothing was changed.");
-  try {  // IFEQ and NX keep this from overwriting what someone else has written meanwhile
-    if (await ask("SET", key, text, ...old ? ["IFEQ", old.text, "KEEPTTL"] : ["NX"]) === null)
-      throw new Error(old ? "someone else has changed this key. Open it again to see the new value" : "this key already exists. Search for it to change it");
-    // Leave the editor alone if the user has moved on to another key during the request.
-    if (opened === old && (old || $("key").value === key)) opened = {key, text, isFixed: false};
-    allow();
-    say($("outcome"), "Saved.");
-    searchAgain();
-  } catch (error) { say($("outcome"), `Not saved: ${error.message.replace(/\.?$/, ".")}`); }
+  const button = next.querySelector("button");
+  setTabStop(button);
+  button.focus();
 });
-$("delete").addEventListener("click", async () => {
-  const old = opened;
-  if (!confirm(`Delete ${visible(old.key)}?`)) return;
-  try {
-    await ask("DELEX", old.key);
-    if (opened === old) closeKey();
-    say($("outcome"), "Deleted.");
-    searchAgain();
-  } catch (error) { say($("outcome"), error.message); }
+
+$("search").addEventListener("submit", event => {
+  event.preventDefault();
+  $("found").replaceChildren();
+  findKeys($("pattern").value || "*");
 });
+
+$("database").addEventListener("change", () => search && $("search").requestSubmit());

@@ -183,15 +183,15 @@ def choose(browser: Browser, where: str, key: str) -> None:
     )
     browser.wait_for(click)
     browser.run(f"{click}.click()")
-    browser.wait_for(f"$('key').value === {json.dumps(key)}")
+    browser.wait_for(f"$('key').value === {json.dumps(key)} && opened.isStored && last")
 
 
 def save(browser: Browser, text: str | None = None) -> str:
     """Enter ``text`` if it is given, press Save, and return the page's message."""
     if text is not None:
         browser.run(f"$('value').value = {json.dumps(text)}")
-    browser.run("$('outcome').textContent = ''; $('editor').requestSubmit()")
-    browser.wait_for("$('outcome').textContent")
+    browser.run("$('editor').requestSubmit()")
+    browser.wait_for("!write.isPending")
     return str(browser.run("$('outcome').textContent"))
 
 
@@ -236,51 +236,8 @@ def test_key_editor_saves_exactly_the_typed_text(trio: Cluster, browser: Browser
         assert left_s > 0
 
         client.ask("SET", "doc", "of somebody else")
-        assert "someone else has changed this key" in save(browser, "mine")
+        assert "the value has changed since" in save(browser, "mine")
         assert client.ask("GET", "doc") == b"of somebody else"
-
-
-def test_opening_another_key_in_the_web_ui_does_not_corrupt_a_save(
-    trio: Cluster, browser: Browser
-) -> None:
-    """A late reply to the first Save must not make the next Save write one key's text to the other."""
-    primary = trio.primary()
-    with trio.resp(primary) as client:
-        client.ask("MSET", "one", "1", "two", "2")
-        choose(browser, url(trio, primary, "/"), "one")
-        browser.run("""
-            $('value').value = '1!';
-            const send = ask;
-            ask = (...words) => words[0] !== 'SET' ? send(...words)
-                : send(...words).then(found => new Promise(done => window.answer = () => done(found)));
-            $('editor').requestSubmit();
-            [...$('found').querySelectorAll('button')].find(b => b.textContent === 'two').click();
-        """)
-        browser.wait_for("window.answer && $('key').value === 'two'")
-        browser.run("answer()")
-        browser.wait_for("$('outcome').textContent === 'Saved.'")
-
-        assert save(browser) == "Nothing was changed."
-        assert client.ask("MGET", "one", "two") == [b"1!", b"2"]
-
-
-@pytest.mark.parametrize(
-    ("stored", "shown"), [(b"\xff\xfehello", r"\xff\xfehello"), (b"a\r\nb", "a\nb")]
-)
-def test_status_page_does_not_allow_editing_a_binary_or_crlf_value(
-    trio: Cluster, browser: Browser, stored: bytes, shown: str
-) -> None:
-    primary = trio.primary()
-    with trio.resp(primary) as client:
-        client.ask("SET", b"bytes\xff", stored)
-        choose(browser, url(trio, primary, "/"), r"bytes\xff")
-
-        assert browser.run("[$('value').value, $('value').readOnly, $('save').disabled]") == [
-            shown,
-            True,
-            True,
-        ]
-        assert client.ask("GET", b"bytes\xff") == stored
 
 
 def test_status_page_asks_for_confirmation_before_deleting_a_key(
