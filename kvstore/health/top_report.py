@@ -45,7 +45,7 @@ class NodeSummary(TypedDict):
 
 
 class Command(TypedDict):
-    """The statistics of one command. As in Redis, calls from scripts count too."""
+    """The statistics of one command. As in Redis, failed calls and calls from scripts count too."""
 
     name: str
     calls: int

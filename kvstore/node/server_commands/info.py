@@ -64,14 +64,12 @@ def command_stats(service: Service) -> Mapping[str, object]:
     for (name, _), count in list(statistics.error_counts.items()):
         errors[name] += count
     fields: dict[str, object] = {}
-    done = statistics.command_counts.copy()
-    for name in sorted(done.keys() | errors.keys()):
+    for name, calls in sorted(statistics.calls_by_command().items()):
         spec = COMMANDS.get(name.partition("|")[0])
         if spec is None:
             continue
         rejected = statistics.rejected_counts[name]
         failed = errors[name] - rejected
-        calls = done[name] + failed
         # A subcommand on keys, such as XINFO STREAM, is timed under the name of its command. Other
         # subcommands, such as MEMORY STATS, have a time of their own in ``busy_s``.
         has_own_time = name != spec.name and name in statistics.busy_s

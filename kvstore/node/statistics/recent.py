@@ -123,11 +123,11 @@ class RecentActivity:
     def __init__(
         self,
         node: RaftNode,
-        calls: Mapping[str, int],
+        calls: Callable[[], Counter[str]],
         busy_s: Mapping[str, float],
         errors: Callable[[], Counter[str]],
     ) -> None:
-        """``calls`` and ``busy_s`` are the node's running totals for each command.
+        """``calls`` returns, and ``busy_s`` holds, the node's running totals for each command.
 
         ``errors`` returns its running totals for each kind of error.
         """
@@ -146,7 +146,7 @@ class RecentActivity:
     def _begin_interval(self) -> Interval:
         self.request_sampler = Sampler(self.rng, REQUEST_DENSITY)
         self.write_sampler = Sampler(self.rng, WRITE_DENSITY)
-        self.current = Interval(self._clock.now_s(), self._calls, self._busy_s, self._errors())
+        self.current = Interval(self._clock.now_s(), self._calls(), self._busy_s, self._errors())
         self._interval_end.reschedule(self.current.began_s + INTERVAL_S)
         return self.current
 
@@ -212,7 +212,7 @@ class RecentActivity:
         """Return the calls and the execution time of each command since the interval ``since``
         began.
         """
-        calls = Counter(dict(self._calls)) - Counter(since.calls_before)
+        calls = self._calls() - Counter(since.calls_before)
         busy_s = {
             name: total_s - before_s
             for name, total_s in dict(self._busy_s).items()

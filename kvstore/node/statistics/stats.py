@@ -231,7 +231,7 @@ class Statistics:
         # can subtract them.
         self.propagated_errors = Counter[str]()
         self.busy_s: dict[str, float] = {}  # The execution time, by command name.
-        self.recent = RecentActivity(node, self.command_counts, self.busy_s, self._errors_by_kind)
+        self.recent = RecentActivity(node, self.calls_by_command, self.busy_s, self._errors_by_kind)
         self.reads = LatencyTracker()
         self.writes = LatencyTracker()
         self.history = SampleHistory(self.reads, self.writes, node.loop)
@@ -295,6 +295,14 @@ class Statistics:
             self.rejected_counts[name] += count
         else:
             self.commands_count += count
+
+    def calls_by_command(self) -> Counter[str]:
+        """Count each command's calls. As in Redis, failed calls count, and rejected ones don't."""
+        calls = self.command_counts.copy()
+        for (name, _), count in list(self.error_counts.items()):
+            calls[name] += count
+        calls.subtract(self.rejected_counts.copy())
+        return calls
 
     def errors_by_code(self) -> Counter[str]:
         found = Counter[str]()

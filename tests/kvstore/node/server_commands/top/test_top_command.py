@@ -268,3 +268,13 @@ def test_activity_report_estimates_the_number_of_requests_within_two_percent(bat
     assert weights[:2] == [1, 1]
     assert 0.98 * events < sum(weights) <= events
     assert len(weights) < 1000
+
+
+def test_failed_calls_count_as_calls(client):
+    client.set("text", "v")
+    with client.pipeline(transaction=False) as pipeline:
+        for _ in range(5):
+            pipeline.incr("text").hget("text", "field")
+        pipeline.execute(raise_on_error=False)
+
+    assert calls(top(client)).items() >= {("INCRBY", 5), ("HGET", 5)}
