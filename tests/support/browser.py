@@ -1,4 +1,4 @@
-"""Headless Chromium for tests of the status page, driven through two pipes.
+"""Chromium for tests of the status page, driven through two pipes.
 
 It speaks the Chrome DevTools Protocol: https://chromedevtools.github.io/devtools-protocol.
 """
@@ -8,23 +8,43 @@ import os
 import shutil
 import subprocess
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Final, Self
 
 from tests.raft.support.waits import eventually
 
 CHROMIUM: Final = shutil.which("chromium")
+XVFB: Final = shutil.which("Xvfb")
 WAIT_TIMEOUT_S: Final = 60.0
 FLAGS: Final = (
-    *("--headless=new", "--disable-gpu", "--remote-debugging-pipe", "--no-first-run"),
+    *("--disable-gpu", "--remote-debugging-pipe", "--no-first-run"),
     *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
     *(("--no-sandbox",) if os.geteuid() == 0 else ()),  # Chromium needs this to run as root
 )
 
 
-class Browser:
-    """A headless Chromium with one tab."""
+class PageLeftError(Exception):
+    """The tab went to another page while a command was running."""
 
-    def __init__(self) -> None:
+
+@contextmanager
+def virtual_display() -> Iterator[str]:
+    """Start an X server without a screen, and yield the name of its display."""
+    assert XVFB is not None
+    command = [XVFB, "-displayfd", "1", "-nolisten", "tcp"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as server:
+        assert server.stdout is not None
+        try:
+            yield f":{int(server.stdout.readline())}"
+        finally:
+            server.terminate()
+
+
+class Browser:
+    """A Chromium with one tab. It has a window if it is given a display, and is headless otherwise."""
+
+    def __init__(self, display: str | None = None) -> None:
         assert CHROMIUM is not None
         self.questions: list[str] = []  # the messages of JavaScript dialogs
         self.says_yes = True
@@ -35,8 +55,10 @@ class Browser:
         answers, to_write = os.pipe()
         # Chromium reads commands from file descriptor 3 and writes replies to descriptor 4.
         start = f'exec "$@" 3<&{to_read} 4>&{to_write}'
+        mode = ["--ozone-platform=x11", f"--display={display}"] if display else ["--headless=new"]
+        flags = [*FLAGS, *mode, f"--user-data-dir={self._directory.name}"]
         self._process = subprocess.Popen(
-            ["bash", "-c", start, "", CHROMIUM, *FLAGS, f"--user-data-dir={self._directory.name}"],
+            ["bash", "-c", start, "", CHROMIUM, *flags],
             pass_fds=(to_read, to_write),
             stderr=subprocess.DEVNULL,
         )
@@ -68,6 +90,8 @@ class Browser:
                 self.questions.append(message["params"]["message"])
                 self._send("Page.handleJavaScriptDialog", {"accept": self.says_yes})
             if message.get("id") == number:
+                if "navigated or closed" in message.get("error", {}).get("message", ""):
+                    raise PageLeftError(method)
                 assert "error" not in message, message
                 result: dict[str, Any] = message["result"]
                 return result
@@ -105,9 +129,16 @@ class Browser:
         return found["result"].get("value")
 
     def wait_for(self, condition: str) -> None:
-        """Wait until a JavaScript expression is true."""
+        """Wait until a JavaScript expression is true. The page may reload meanwhile."""
+
+        def is_true() -> bool:
+            try:
+                return bool(self.run(f"Boolean({condition})"))
+            except PageLeftError:
+                return False
+
         eventually(
-            lambda: self.run(f"Boolean({condition})"),
+            is_true,
             condition,
             explain=lambda: str(self.run("document.body?.innerText")),
         )

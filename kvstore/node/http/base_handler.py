@@ -146,7 +146,7 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
         # Once this client has logged in, its connection is no longer closed to make room for new
         # ones.
         self.slot.client = client
-        login = self._basic_credentials()
+        login = self.basic_credentials()
         if login is None:
             self.service.access.log_in_as_default(client)
         else:
@@ -169,7 +169,8 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
             raise HttpError(HTTPStatus.FORBIDDEN, text)
         return client
 
-    def _basic_credentials(self) -> tuple[bytes, bytes] | None:
+    def basic_credentials(self) -> tuple[bytes, bytes] | None:
+        """Return the request's user and password, if it has any. Raises HttpError."""
         kind, _, text = self.head.headers.get("authorization", "").partition(" ")
         if kind.lower() != "basic":
             return None
@@ -291,6 +292,7 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
         closes.
         """
         self.log_request(status)
+        is_page = content_type.startswith("text/html")
         lines = [
             f"HTTP/1.1 {status:d} {status.phrase}",
             f"Date: {self.date_time_string()}",
@@ -301,10 +303,14 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
         if size_bytes is not None:
             lines.append(f"Content-Length: {size_bytes}")
         if status == HTTPStatus.UNAUTHORIZED:
-            lines.append('WWW-Authenticate: Basic realm="kv", charset="UTF-8"')
+            # "Basic" opens a browser's login box. The status page has a form instead, so the page
+            # and its requests get a scheme that browsers ignore.
+            has_form = is_page or self.head.headers.get("x-requested-with") == "fetch"
+            scheme = "Form" if has_form else "Basic"
+            lines.append(f'WWW-Authenticate: {scheme} realm="kv", charset="UTF-8"')
         if status == HTTPStatus.METHOD_NOT_ALLOWED:
             lines.append("Allow: POST")
-        if content_type.startswith("text/html"):
+        if is_page:
             lines += _PAGE_HEADERS
         lines += ("Connection: close",) if self.close_connection else _KEEP_ALIVE_HEADERS
         return "\r\n".join([*lines, "", ""]).encode()

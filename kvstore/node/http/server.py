@@ -9,7 +9,7 @@
 | ``/status.json`` | the reply to CLUSTER, and this node's statistics of the last hour |
 | ``/history.json`` | the last hour's statistics for the whole cluster |
 | ``/top.json`` | the reply to TOP |
-| ``/troubleshooting?section=`` | a section of the manual, which the status page links to |
+| ``/troubleshooting?section=`` | a section of the manual, which the status page shows |
 | ``/backup`` | the state as a file, which ``kv-cluster verify`` can check |
 | ``/changes?keys=config:*`` | changes to these keys, as server-sent events |
 | ``/`` | the status page: ``kvstore/node/http/page/`` |
@@ -238,6 +238,7 @@ class _Router(BaseHttpHandler):
         service = self.service
         fields = admin_commands.cluster_fields(service)
         fields["user"] = client.user.name if client.user else ""
+        fields["has_login"] = self.basic_credentials() is not None
         fields["http_port"] = service.settings.http_port
         fields["clients"] = len(service.clients)
         fields["leader_changes"] = service.node.internal.leader_changes
@@ -278,8 +279,16 @@ class _Router(BaseHttpHandler):
             service.backups.release()
 
     def _serve_page(self) -> None:
-        self.authorize(b"CLUSTER")
-        self.send(HTTPStatus.OK, render_page(), "text/html; charset=utf-8")
+        status = HTTPStatus.OK
+        try:
+            self.authorize(b"CLUSTER")
+        except HttpError as error:
+            # A browser gets the page for its login form. The page itself has no data.
+            is_browser = "text/html" in self.head.headers.get("accept", "")
+            if error.status != HTTPStatus.UNAUTHORIZED or not is_browser:
+                raise
+            status = error.status
+        self.send(status, render_page(), "text/html; charset=utf-8")
 
 
 class _PlainHealthRouter(_Router):

@@ -1,7 +1,10 @@
 // The status page's header, nodes, charts, members and events, from /status.json and /history.json.
 "use strict";
 
-let last = null, misses = 0;
+// The node's current status. It is null while the node sends none, or nobody is logged in.
+let last = null;
+let lastSeen = null;  // the newest status that the node has sent, however old
+let misses = 0;
 
 function note(text) {
   const now = new Date();
@@ -9,18 +12,25 @@ function note(text) {
   while ($("events").children.length > 100) $("events").lastChild.remove();
 }
 
-async function look() {
-  let status = null;
+async function refreshStatus() {
+  let answer, body;
   try {
-    const answer = await fetchFromNode("status.json", {signal: AbortSignal.timeout(3000)});
-    if (!answer.ok) refuse(`${answer.status === 503 ? "Not ready: " : ""}${(await answer.text()).trim()}`);
-    else status = await answer.json();
+    answer = await fetchFromNode("status.json", {signal: AbortSignal.timeout(3000)});
+    body = await (answer.ok ? answer.json() : answer.text());
     misses = 0;
   } catch {
-    if (++misses === 2) { note("this node does not answer any more"); showSilence(); }
+    if (++misses === 2 && !needsLogin()) showSilence();
+    return;
   }
-  if (status) { tellChanges(status); show(status); last = status; allow(); }
-  setTimeout(look, document.hidden ? 5000 : 1000);
+  if (answer.status === 401 || needsLogin()) return;
+  if (answer.status === 403) return askForLogin(body.trim());
+  if (!answer.ok) return showStale(`${answer.status === 503 ? "Not ready: " : ""}${body.trim()}`, "bad", REFUSAL_ADVICE);
+  if (lastSeen) tellChanges(body, lastSeen);
+  last = lastSeen = body;
+  document.body.className = "";
+  show(body);
+  showUser(body);
+  allow();
 }
 
 // Advice for when the node sends no status. It names a command instead of linking to the manual,
@@ -28,12 +38,22 @@ async function look() {
 const NO_ANSWER_ADVICE = 'What to do: kv-cluster manual troubleshooting "A node is dead"';
 const REFUSAL_ADVICE = 'What to do: kv-cluster manual troubleshooting "Messages, and what to do"';
 
-function refuse(why) {
-  say($("verdict"), why);
-  $("verdict").className = "bad";
-  say($("advice"), REFUSAL_ADVICE);
-  say($("problems"));
+// Show that the page has no current status, and why. What it still shows is marked as old.
+function showStale(verdict, className, advice = "") {
+  last = null;
+  document.body.className = lastSeen ? "stale" : "empty";
+  say($("verdict"), verdict);
+  $("verdict").className = className;
+  say($("advice"), advice);
+  for (const id of ["problems", "backup", "about"]) say($(id));
+  if (lastSeen) {
+    const members = lastSeen.members.map(member => ({...member, link: "", lag: null, round_trip_ms: null, slow: false, bad_disk: false}));
+    showMembers({...lastSeen, members, primary: null, problems: [], isStale: true});
+  }
+  allow();
 }
+
+function showLoggedOut() { showStale("Log in to see this cluster.", ""); }
 
 function isGone(member) { return !["", "up"].includes(member.link); }
 function cutLinksOf(status) { return status.problems.filter(p => p.code === "LINK_CUT" && p.nodes.length === 2).map(p => p.nodes); }
@@ -41,26 +61,23 @@ function cutLinksOf(status) { return status.problems.filter(p => p.code === "LIN
 function isDown(member, status) { return isGone(member) && !cutLinksOf(status).flat().includes(member.node_id); }
 function faultsOf(member) { return [member.slow && "slow", member.bad_disk && "bad disk"].filter(Boolean); }
 
-function tellChanges(status) {
-  if (!last) return;
+function tellChanges(status, earlier) {
   const name = s => s.primary && s.primary.node_id;
-  if (name(status) !== name(last) || (name(status) && status.term !== last.term))
+  if (name(status) !== name(earlier) || (name(status) && status.term !== earlier.term))
     note(name(status) ? `${name(status)} is the primary (term ${status.term})` : `no primary is known (term ${status.term})`);
   const added = (now, before, key) => now.filter(each => !before.some(other => key(other) === key(each)));
   const nameOf = member => member.node_id, keyOf = problem => `${problem.code} (${problem.nodes.join(", ")})`;
-  for (const member of added(status.members, last.members, nameOf)) note(`${member.node_id} has joined`);
-  for (const member of added(last.members, status.members, nameOf)) note(`${member.node_id} has left`);
-  for (const problem of added(last.problems, status.problems, keyOf)) note(`${keyOf(problem)} ended`);
-  for (const problem of added(status.problems, last.problems, keyOf)) note(`${keyOf(problem)} began`);
+  for (const member of added(status.members, earlier.members, nameOf)) note(`${member.node_id} has joined`);
+  for (const member of added(earlier.members, status.members, nameOf)) note(`${member.node_id} has left`);
+  for (const problem of added(earlier.problems, status.problems, keyOf)) note(`${keyOf(problem)} ended`);
+  for (const problem of added(status.problems, earlier.problems, keyOf)) note(`${keyOf(problem)} began`);
 }
 
 function showSilence() {
-  say($("verdict"), "This node does not answer.");
-  $("verdict").className = "bad";
-  say($("advice"), NO_ANSWER_ADVICE);
-  say($("problems"));
-  if (!last) return;
-  const links = last.members.filter(m => m.node_id !== last.node_id).map(m => pageOf(m));
+  note("this node does not answer any more");
+  showStale("This node does not answer.", "bad", NO_ANSWER_ADVICE);
+  const links = lastSeen?.members.filter(m => m.node_id !== lastSeen.node_id).map(m => pageOf(m, lastSeen));
+  if (!links?.length) return;
   say($("about"), "To see the rest of the cluster, open ", ...links.flatMap((link, i) => i ? [" or ", link] : [link]), ".");
 }
 
@@ -84,12 +101,16 @@ function show(status) {
     : `${keys}, ${plural(status.clients, "client")}, ${byteSize(status.memory_bytes)} of data, last sync ${latency(status.sync_ms)}`;
   say($("about"), `This page is from ${status.node_id}: ${holds}, version ${status.version}`,
     ...primary && primary !== status.node_id ? [". To see how far each node is behind, open ", pageOf(status.primary, status)] : []);
+  showMembers(status);
+}
+
+function showMembers(status) {
   $("members").replaceChildren(...status.members.map(member => make("tr", {},
     make("td", {}, member.node_id), make("td", {}, roleOf(member, status)),
     make("td", {}, member.host, make("wbr"), `:${member.port}`),
     make("td", {className: "number"}, isGone(member) ? "" : String(member.lag ?? "")),
     make("td", {className: "number"}, member.round_trip_ms === null || isGone(member) ? "" : roundTrip(member.round_trip_ms)),
-    make("td", {className: isGone(member) ? "bad" : faultsOf(member).length ? "warn" : ""}, [member.link || "this node", ...faultsOf(member)].join(", ")),
+    make("td", {className: isGone(member) ? "bad" : faultsOf(member).length ? "warn" : ""}, [status.isStale ? "" : member.link || "this node", ...faultsOf(member)].join(", ")),
     make("td", {}, member.version || ""))));
   drawNodes(status);
 }
@@ -112,8 +133,7 @@ function showProblems({headline, problems, serving, host, port}) {
 async function refreshCharts() {
   try {
     if (!document.hidden) drawCharts(await (await fetchFromNode("history.json", {signal: AbortSignal.timeout(5000)})).json());
-  } catch { /* look() already reports a node that does not answer */ }
-  setTimeout(refreshCharts, 5000);
+  } catch { /* refreshStatus already reports a node that does not answer */ }
 }
 
 function drawCharts({samples, missing_nodes}) {
@@ -134,6 +154,7 @@ function showBackup(status) {
 }
 
 function roleOf(member, status) {
+  if (status.isStale) return "unknown";
   if (member.node_id === status.node_id) return status.role.toLowerCase();
   if (isDown(member, status)) return "unreachable";
   return status.primary && status.primary.node_id === member.node_id ? "primary" : member.witness ? "witness" : member.voter ? "secondary" : "learner";
@@ -165,7 +186,7 @@ function drawNodes(status) {
     parts.push(line);
     return {x: (x1 + x2) / 2 + 6, y: (y1 + y2) / 2};
   };
-  for (const member of members) {
+  for (const member of status.isStale ? [] : members) {
     const ends = [from, member.node_id];
     if (member.node_id === from || !place.has(from) || cutLinks.some(cut => ends.every(name => cut.includes(name)))) continue;
     // Without a primary, the lines are this node's own links.
@@ -183,7 +204,7 @@ function drawNodes(status) {
       draw("text", {x, y: labelY + 15, "text-anchor": "middle", class: "small"}, role));
     parts.push(group);
   }
-  parts.push(draw("text", {x: 8, y: 16, class: "small"}, `term ${status.term}`));
+  if (!status.isStale) parts.push(draw("text", {x: 8, y: 16, class: "small"}, `term ${status.term}`));
   $("drawing").replaceChildren(...parts);
 }
 
@@ -209,5 +230,5 @@ function drawLines(svg, samples, names, format) {
   svg.replaceChildren(...parts);
 }
 
-look();
-refreshCharts();
+poll(refreshStatus, () => document.hidden ? 5000 : 1000);
+poll(refreshCharts, () => 5000);

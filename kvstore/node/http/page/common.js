@@ -13,9 +13,19 @@ const draw = (name, attributes, text) => {
   if (text !== undefined) node.textContent = text;
   return node;
 };
-// Build an absolute URL without the login. Browsers refuse to fetch a URL with a user and password
-// in it, and a relative URL would inherit them from the page's own.
-const fetchFromNode = (path, options) => fetch(new URL(path, location.origin + location.pathname), options);
+// Call refresh now, and again each time that it has ended and pauseMs() has passed. pollNow ends all pauses.
+const pauses = new Set();
+async function poll(refresh, pauseMs) {
+  for (;;) {
+    await refresh().catch(reportError);
+    const {promise, resolve} = Promise.withResolvers();
+    pauses.add(resolve);
+    setTimeout(resolve, pauseMs());
+    await promise;
+    pauses.delete(resolve);
+  }
+}
+const pollNow = () => pauses.forEach(end => end());
 // Set an element's content, unless its text is unchanged. So a link in it does not lose the focus.
 const say = (node, ...parts) => {
   if (node.textContent !== parts.map(part => part.textContent ?? part).join("")) node.replaceChildren(...parts);
@@ -36,9 +46,6 @@ const roundTrip = ms => ms ? latency(ms) : "<1 ms";  // measured in whole millis
 // The node sends each byte that is not valid UTF-8 as a lone surrogate (PEP 383). Show it as \xNN.
 const BYTES = /[\udc80-\udcff]/gu;
 const visible = text => text.replace(BYTES, byte => `\\x${(byte.charCodeAt(0) & 255).toString(16)}`);
-
-// A link to a section of TROUBLESHOOTING, which the node serves.
-const whatToDo = section => ["What to do: ", make("a", {href: `troubleshooting?${new URLSearchParams({section})}`, target: "_blank"}, section)];
 
 // Each column is [title, a function from a row to its cell's content, the cells' CSS class].
 // Strings are inserted as text, never as HTML.

@@ -32,7 +32,7 @@ function showOverview(memory) {
     + (uncounted.length ? ` Not counted, as down or too old: ${uncounted.join(", ")}.` : ""));
 }
 
-async function pollOverview() {
+async function refreshOverview() {
   try {
     showOverview(await (await fetchMemory("", AbortSignal.timeout(3000))).json());
     $("memory-known").hidden = false;
@@ -40,7 +40,6 @@ async function pollOverview() {
     say($("memory-use"), `The memory is not known: ${reasonOf(error)}`);
     $("memory-known").hidden = true;
   }
-  setTimeout(pollOverview, document.hidden ? 30000 : 3000);
 }
 
 // ---- The report ----
@@ -122,5 +121,5 @@ async function analyze(scan) {
 
 $("memory-sample").addEventListener("click", () => analyze("sample"));
 $("memory-all").addEventListener("click", () => analyze("all"));
-pollOverview();
+poll(refreshOverview, () => document.hidden ? 30000 : 3000);
 }

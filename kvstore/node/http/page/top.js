@@ -13,13 +13,15 @@ async function refreshTop() {
   try {
     if (!document.hidden) {
       const answer = await fetchFromNode("top.json", {signal: AbortSignal.timeout(5000)});
-      if (answer.ok) showTop(await answer.json());
-      else showNoTop((await answer.text()).trim());
+      if (!answer.ok) return showNoTop((await answer.text()).trim());
+      const report = await answer.json();
+      // If the report knows of a problem first, the verdict must not go on saying "Healthy" above it.
+      if (last && report.headline !== last.headline) await refreshStatus();
+      showTop(report);
     }
   } catch {
     showNoTop("This node does not answer.");
   }
-  setTimeout(refreshTop, 2000);
 }
 
 function showNoTop(reason) {
@@ -98,4 +100,4 @@ function showLists(report) {
   ], report.blocked, "CLIENT LIST", "No client is blocked.");
 }
 
-refreshTop();
+poll(refreshTop, () => 2000);

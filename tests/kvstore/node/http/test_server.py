@@ -449,13 +449,11 @@ def test_status_page_links_each_cause_of_slowness_to_the_manual(
 
     for section in sections:
         shown = json.dumps({**report, "cause": {"text": MARKUP, "section": section}})
-        text, link = browser.run(
-            f"showTop({shown}), [$('cause').textContent, $('cause').querySelector('a').href]"
+        text = browser.run(
+            f"showTop({shown}), $('cause').querySelector('a').click(), $('cause').textContent"
         )
-        status, body = fetch(link)
         assert text == f"{MARKUP} What to do: {section}"
-        assert (status, body.decode().lstrip("# ").splitlines()[0]) == (200, section)
-        assert b"\n## " not in body
+        browser.wait_for(f"$('manual').querySelector('h2')?.textContent === {json.dumps(section)}")
     assert fetch(url(trio, trio.primary(), "/troubleshooting?section=.*"))[0] == 404
 
 
