@@ -5,6 +5,7 @@
 let last = null;
 let lastSeen = null;  // the newest status that the node has sent, however old
 let misses = 0;
+let newestRequest = 0, newestAnswered = 0;  // requests for the status are numbered, because they can overlap
 
 function note(text) {
   const now = new Date();
@@ -13,6 +14,7 @@ function note(text) {
 }
 
 async function refreshStatus() {
+  const mine = ++newestRequest;
   let answer, body;
   try {
     answer = await fetchFromNode("status.json", {signal: AbortSignal.timeout(3000)});
@@ -22,9 +24,13 @@ async function refreshStatus() {
     if (++misses === 2 && !needsLogin()) showSilence();
     return;
   }
+  if (mine < newestAnswered) return;
+  newestAnswered = mine;
   if (answer.status === 401 || needsLogin()) return;
   if (answer.status === 403) return askForLogin(body.trim());
   if (!answer.ok) return showStale(`${answer.status === 503 ? "Not ready: " : ""}${body.trim()}`, "bad", REFUSAL_ADVICE);
+  // Another user must not inherit the keys, reports and events that are on the screen.
+  if (lastSeen && body.user !== lastSeen.user) return location.reload();
   if (lastSeen) tellChanges(body, lastSeen);
   last = lastSeen = body;
   document.body.className = "";

@@ -1,4 +1,4 @@
-// Elements and number formats that all sections of the status page use.
+// Elements, and formats of numbers and text, that all sections of the status page use.
 "use strict";
 
 const $ = id => document.getElementById(id);
@@ -46,6 +46,28 @@ const roundTrip = ms => ms ? latency(ms) : "<1 ms";  // measured in whole millis
 // The node sends each byte that is not valid UTF-8 as a lone surrogate (PEP 383). Show it as \xNN.
 const BYTES = /[\udc80-\udcff]/gu;
 const visible = text => text.replace(BYTES, byte => `\\x${(byte.charCodeAt(0) & 255).toString(16)}`);
+
+function escapeCharacter(character) {
+  const code = character.codePointAt(0), named = {"\n": "n", "\r": "r", "\t": "t", '"': '"', "\\": "\\"}[character];
+  if (named) return `\\${named}`;
+  return code < 128 ? `\\x${code.toString(16).padStart(2, "0")}` : `\\u{${code.toString(16)}}`;
+}
+
+// A name that could be mistaken for another is quoted and escaped, as in redis-cli.
+function formatKey(key) {
+  if (!/^$|^[" ]| $|(?! )[\p{Cc}\p{Cf}\p{Cs}\p{Z}]/u.test(key)) return key;
+  return `"${visible(key.replace(/["\\]|(?! )[\p{Cc}\p{Cf}\p{Z}]/gu, escapeCharacter))}"`;
+}
+
+// Tabs and line breaks stay as they are. Other control characters, and binary bytes, are escaped.
+const formatText = text => visible(text.replace(/(?![\t\n])\p{Cc}/gu, escapeCharacter));
+
+// The first characters of a text, without half of a surrogate pair at the end.
+const cutText = (text, length) => text.slice(0, length).replace(/[\ud800-\udbff]$/, "");
+const shorten = (text, length) => text.length > length ? `${cutText(text, length)}…` : text;
+
+const LISTED_NAME_CHARS_MAX = 200;
+const formatListedKey = key => shorten(formatKey(key), LISTED_NAME_CHARS_MAX);
 
 // Each column is [title, a function from a row to its cell's content, the cells' CSS class].
 // Strings are inserted as text, never as HTML.

@@ -4,10 +4,11 @@
 // object that it was made for, so a late reply can't affect a key that was opened since.
 // Rule 2: one write runs at a time. If its outcome is unknown, the page says so, and reads the key
 // until it sees the write's effect. A read can't prove that a write failed, since it may commit later.
+// No other write begins meanwhile, because its "Not saved" would seem to answer for both.
 "use strict";
 
 const SHOWN_BYTES_MAX = 200000;
-const CHECKS_MAX = 60, CHECK_INTERVAL_MS = 1000;
+const CHECKING_MS_MAX = 30000, CHECK_INTERVAL_MS = 1000;
 
 // The key in the editor. While a new key is typed, the object is empty.
 //   database, key   where the key was opened or saved
@@ -17,7 +18,7 @@ const CHECKS_MAX = 60, CHECK_INTERVAL_MS = 1000;
 //   isFixed         whether the value can't be edited here
 //   facts           what the page says about the key
 let opened = {facts: "Choose a key that you have found, or type a new one."};
-// The latest Save or Delete, as {target, database, key, outcome, isRunning, isPending}.
+// The latest Save or Delete, as {target, database, key, outcome, isPending}.
 // target is the `opened` of that time. A write is pending while it runs or is being checked.
 let write = null;
 
@@ -28,10 +29,10 @@ const isElsewhere = () => opened.database !== undefined && opened.database !== $
 const isStoredHere = () => Boolean(opened.isStored) && !isElsewhere();
 
 function allow() {  // shows the editor's state, and enables only the controls that can be used now
-  const takesWrites = last?.role === "PRIMARY", isRunning = Boolean(write?.isRunning);
+  const takesWrites = last?.role === "PRIMARY", isPending = Boolean(write?.isPending);
   $("value").readOnly = !takesWrites || Boolean(opened.isFixed);
-  $("save").disabled = $("value").readOnly || isRunning;
-  $("delete").disabled = !takesWrites || !isStoredHere() || isRunning;
+  $("save").disabled = $("value").readOnly || isPending;
+  $("delete").disabled = !takesWrites || !isStoredHere() || isPending;
   $("text").hidden = Boolean(opened.pages);
   $("collection").hidden = !opened.pages;
   say($("facts"), isElsewhere() ? `This draft is from database ${opened.database}. Save creates a new key in database ${$("database").value}.` : opened.facts ?? "");
@@ -102,7 +103,7 @@ async function readString(run) {
 // After an unknown outcome, check(run, write) returns one if the write's effect is visible.
 async function runWrite({progress, participle, send, check}) {
   const database = $("database").value, key = opened.key ?? $("key").value;
-  const mine = write = {target: opened, database, key, outcome: progress, isRunning: true, isPending: true};
+  const mine = write = {target: opened, database, key, outcome: progress, isPending: true};
   const run = (command, ...words) => runCommand(database, command, key, ...words);
   const report = fields => { Object.assign(mine, fields); allow(); };
   allow();
@@ -110,23 +111,27 @@ async function runWrite({progress, participle, send, check}) {
   try {
     outcome = await send(run, mine);
   } catch (error) {
-    if (error instanceof Refusal) return report({outcome: `Not ${participle}: ${reasonOf(error)}`, isRunning: false, isPending: false});
+    if (error instanceof Refusal) return report({outcome: `Not ${participle}: ${reasonOf(error)}`, isPending: false});
     const unknown = `It is unknown whether the key was ${participle}: ${reasonOf(error)}`;
-    report({outcome: `${unknown} Checking…`, isRunning: false});
-    for (let checks = 0; checks < CHECKS_MAX && write === mine; checks++) {
+    report({outcome: `${unknown} Checking…`});
+    for (const until = performance.now() + CHECKING_MS_MAX; performance.now() < until;) {
       outcome = await check(run, mine).catch(() => null);
       if (outcome) break;
       await new Promise(resume => setTimeout(resume, CHECK_INTERVAL_MS));
     }
     outcome ||= `${unknown} The page has not seen the change since. Open the key again to check.`;
   }
-  report({outcome, isRunning: false, isPending: false});
+  report({outcome, isPending: false});
   searchAgain();
 }
 
 function saveKey() {
   const text = typedText(), isNew = !isStoredHere(), oldText = opened.text;
-  const markSaved = ({target, database, key}) => Object.assign(target, {database, key, text, isStored: true}, isNew && {facts: ""});
+  function markSaved({target, database, key}) {
+    Object.assign(target, {database, key, text, isStored: true}, isNew && {facts: ""});
+    // A name is typed without escapes, so as typed it may look like the quoted name of another key.
+    if (opened === target) $("key").value = formatKey(key);
+  }
   async function check(run, mine) {
     if (await run("GET") !== text) return null;
     markSaved(mine);
@@ -161,7 +166,7 @@ function deleteKey() {
   runWrite({
     progress: "Deleting…", participle: "deleted",
     send: async (run, mine) => markDeleted(mine, await run("DEL") ? "Deleted." : "The key was already gone."),
-    check: async (run, mine) => await run("TYPE") === "none" && write === mine && markDeleted(mine, "The key is gone now."),
+    check: async (run, mine) => await run("TYPE") === "none" && markDeleted(mine, "The key is gone now."),
   });
 }
 

@@ -3,7 +3,6 @@
 
 const REPLY_TIMEOUT_MS = 30000;
 const LISTED_KEYS_MAX = 500;
-const LISTED_NAME_CHARS_MAX = 200;
 
 // The node has certainly not executed the request. After any other error, it may have.
 class Refusal extends Error {}
@@ -28,28 +27,9 @@ async function runCommand(database, ...words) {
 
 const reasonOf = error => error.message.replace(/\.?$/, ".");
 
-function escapeCharacter(character) {
-  const code = character.codePointAt(0), named = {"\n": "n", "\r": "r", "\t": "t", '"': '"', "\\": "\\"}[character];
-  if (named) return `\\${named}`;
-  return code < 128 ? `\\x${code.toString(16).padStart(2, "0")}` : `\\u{${code.toString(16)}}`;
-}
-
-// A name that could be mistaken for another is quoted and escaped, as in redis-cli.
-function formatKey(key) {
-  if (!/^$|^[" ]| $|(?! )[\p{Cc}\p{Cf}\p{Cs}\p{Z}]/u.test(key)) return key;
-  return `"${visible(key.replace(/["\\]|(?! )[\p{Cc}\p{Cf}\p{Z}]/gu, escapeCharacter))}"`;
-}
-
-// Tabs and line breaks stay as they are. Other control characters, and binary bytes, are escaped.
-const formatText = text => visible(text.replace(/(?![\t\n])\p{Cc}/gu, escapeCharacter));
-
-// The first characters of a text, without half of a surrogate pair at the end.
-const cutText = (text, length) => text.slice(0, length).replace(/[\ud800-\udbff]$/, "");
-
 function makeKeyRow(database, {key, type, bytes, ttl_ms}) {  // a field is null if the user may not see it
-  const name = formatKey(key), label = name.length > LISTED_NAME_CHARS_MAX ? `${cutText(name, LISTED_NAME_CHARS_MAX)}…` : name;
   return make("tr", {},
-    make("td", {}, make("button", {type: "button", tabIndex: -1, key, onclick: () => openKey(database, key)}, label)),
+    make("td", {}, make("button", {type: "button", tabIndex: -1, key, onclick: () => openKey(database, key)}, formatListedKey(key))),
     make("td", {}, type ?? ""),
     make("td", {className: "number"}, bytes === null ? "" : byteSize(bytes)),
     make("td", {className: "number"}, ttl_ms === null ? "" : ttl_ms === -1 ? "never" : duration(Math.max(0, ttl_ms) / 1000)));

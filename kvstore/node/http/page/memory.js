@@ -2,7 +2,6 @@
 "use strict";
 
 {  // a block, because all scripts of the page share one scope
-const NAME_CHARS_MAX = 200;
 const SILENCE_MS_MAX = 10000;  // a scan sends a line for every few hundred keys
 const percent = (part, whole) => `${(100 * part / Math.max(whole, 1)).toFixed(1)}%`;
 
@@ -56,13 +55,12 @@ function showReport(report) {
   const aside = text => make("span", {className: "quiet"}, text);
   const prefixOf = ({prefix, depth}) => {
     if (!prefix) return aside(prefix === "" ? "other keys" : "keys that you may not read");
-    const label = make("div", {}, depth ? aside("of which ") : "", `${visible(prefix)}*`);
+    const label = make("div", {}, depth ? aside("of which ") : "", `${formatKey(prefix)}*`);
     label.style.paddingLeft = `${Math.min(depth, 4) * .75}em`;
     return label;
   };
-  const nameOf = ({key}) => visible([...key].slice(0, NAME_CHARS_MAX).join("")) + ([...key].length > NAME_CHARS_MAX ? "…" : "");
   fillTable($("memory-prefixes"), [["Prefix", prefixOf, "text"], ...usage], [...report.prefixes, ...unreadable.keys ? [unreadable] : []], "");
-  fillTable($("memory-largest"), [["Largest keys", nameOf, "text"], ["DB", row => String(row.database), "number"], ["Type", row => row.type],
+  fillTable($("memory-largest"), [["Largest keys", row => formatListedKey(row.key), "text"], ["DB", row => String(row.database), "number"], ["Type", row => row.type],
     ["Length", row => row.length == null ? "" : wholeNumber(row.length), "number"], ...size, ["TTL", row => row.has_ttl ? "yes" : "no"]], report.largest_keys, "You may read none of these keys.");
   fillTable($("memory-types"), [["Type", row => row.type], ...usage], report.types, "");
   fillTable($("memory-databases"), [["Database", row => String(row.database)], ...usage], report.databases, "");

@@ -33,7 +33,7 @@ function showTop(report) {
   $("top-report").hidden = false;
   // A cause with a code is already shown in the list of problems.
   $("cause").hidden = !report.cause || "code" in report.cause;
-  if (report.cause) say($("cause"), visible(report.cause.text), " ", ...whatToDo(report.cause.section));
+  if (report.cause) say($("cause"), formatText(report.cause.text), " ", ...whatToDo(report.cause.section));
   const missing = Object.entries(report.missing_nodes).map(([name, why]) => ` ${name} ${why}, so its figures are missing.`);
   say($("top-span"), `The whole cluster, in the last ${report.window_s} s.`, ...missing);
   showPhases(report.writes);
@@ -74,7 +74,6 @@ function showLists(report) {
     ["Command", row => row.name, "text"], ["Calls/s", row => perSecond(row.calls, report), "number"],
     ["ms/s", row => perSecond(row.time_ms, report), "number"]];
   const shares = [["Requests/s", row => `~${perSecond(row.requests, report)}`, "number"], ["Share", row => `${row.percent}%`, "number"]];
-  const shortened = text => text.length > ARGUMENTS_SHOWN_MAX ? `${[...text].slice(0, ARGUMENTS_SHOWN_MAX).join("")}…` : text;
   fill("top-by-time", commandColumns, report.commands, "INFO", "No commands.");
   fill("top-by-count", commandColumns, report.commands && [...report.commands].sort((a, b) => b.calls - a.calls), "INFO", "No commands.");
   fill("top-errors", [["Error", row => row.code, "text"], ["Per second", row => perSecond(row.count, report), "number"]],
@@ -82,18 +81,18 @@ function showLists(report) {
   fill("top-connections", [["Client", row => visible(`${row.host} ${row.name}`), "text"], ["User", row => visible(row.user), "text"],
     ["Connections", row => wholeNumber(row.connections), "number"]], report.connections, "CLIENT LIST", "No connections.");
   fill("top-slow", [
-    ["Command", row => shortened(visible(row.args.join(" "))), "text"],
+    ["Command", row => shorten(row.args.map(formatKey).join(" "), ARGUMENTS_SHOWN_MAX), "text"],
     ["Took", row => latency(row.duration_ms), "number"],
     ["When", row => `${duration(row.age_s)} ago`, "number"],
     ["Client", row => visible(row.client), "text wide"],
   ], report.slow_log, "SLOWLOG GET", "No command was slow.");
-  fill("top-keys", [["Key", row => visible(row.key), "text"], ["DB", row => String(row.database), "number"], ...shares],
+  fill("top-keys", [["Key", row => formatListedKey(row.key), "text"], ["DB", row => String(row.database), "number"], ...shares],
     report.hot_keys, "", "No key stands out.");
   fill("top-clients", [
     ["Client", row => make("span", {}, visible(row.name || row.host), make("small", {className: "quiet"}, [visible(row.user), `mainly ${row.busiest_address}`].filter(Boolean).join(", "))), "text"],
     ...shares], report.clients, "CLIENT LIST", "No requests.");
   fill("top-blocked", [
-    ["Blocked in", row => `${row.command} ${visible(row.key ?? "")}`, "text"],
+    ["Blocked in", row => row.key === null ? row.command : `${row.command} ${formatListedKey(row.key)}`, "text"],
     ["DB", row => String(row.database), "number"],
     ["Clients", row => wholeNumber(row.clients), "number"],
     ["Longest wait", row => duration(row.longest_s), "number"],

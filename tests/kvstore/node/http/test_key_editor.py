@@ -170,6 +170,23 @@ def test_write_is_called_unknown_until_its_effect_is_seen(
     assert page.outcome() == outcome
 
 
+def test_no_write_begins_while_the_last_one_is_checked(page: Page) -> None:
+    page.store_and_open("SET", "old")
+    page.type("value", "new")
+    page.inject('"SET"', COMMIT_LATER)
+    page.run("$('save').click()")
+    page.browser.wait_for("$('outcome').textContent.endsWith('Checking…')")
+
+    page.type("value", "old")
+    page.run("$('save').click()")
+
+    assert page.text("outcome").startswith("It is unknown whether the key was saved")
+    assert page.editor() == ["k", "old", False]
+    page.run("performance.now = () => Infinity")
+    assert page.outcome().endswith("Open the key again to check.")
+    assert page.editor() == ["k", "old", True]
+
+
 def test_writes_to_a_key_that_is_gone_say_so(page: Page) -> None:
     page.store_and_open("SET", "old")
     page.call("DEL", "k")
@@ -275,6 +292,32 @@ def test_no_key_is_shown_under_the_name_of_another(page: Page) -> None:
     assert page.press("delete") == "Deleted."
     assert page.browser.questions.pop() == r'Delete "a\nb"?'
     assert page.call("MGET", "ab", "a\nb") == [b"6162", None]
+
+
+def test_new_key_is_not_shown_under_the_quoted_name_of_another(page: Page) -> None:
+    page.type("key", r'"a\nb"')
+
+    assert page.press("save") == "Saved."
+    assert page.editor() == [r'"\"a\\nb\""', "", True]
+
+
+def test_reports_show_the_control_bytes_in_a_key(page: Page) -> None:
+    page.call("SET", "a\n\0:1", "v" * 2**20)
+    page.run("$('memory-all').click()")
+    page.browser.wait_for("!$('memory-report').hidden")
+    page.run("fetchFromNode('top.json').then(each => each.json()).then(top => self.report = top)")
+    page.browser.wait_for("self.report")
+    row = {"key": "a\n\0:1", "args": ["GET", "a\n\0:1"], "command": "BLPOP", "client": ""}
+    rows = json.dumps([row | {"clients": 1, "duration_ms": 20}])
+
+    shown = page.run(
+        f"showTop({{...report, hot_keys: {rows}, blocked: {rows}, slow_log: {rows}}}),"
+        "['memory-prefixes', 'memory-largest', 'top-keys', 'top-blocked', 'top-slow']"
+        ".map(id => $(id).querySelector('td').textContent)"
+    )
+
+    name = r'"a\n\x00:1"'
+    assert shown == [r'"a\n\x00:"*', name, name, f"BLPOP {name}", f"GET {name}"]
 
 
 # ---- Values ----

@@ -132,7 +132,7 @@ def test_status_page_shows_the_memory_report_on_a_click(
         "<img src=x onerror=alert()>:*",
         "user:*",
     ]
-    assert browser.run(names.format("memory-largest"))[0] == r"<img src=x onerror=alert()>:\xff"
+    assert browser.run(names.format("memory-largest"))[0] == r'"<img src=x onerror=alert()>:\xff"'
     assert browser.run("$('memory').querySelector('img')") is None
     browser.call(
         "Emulation.setDeviceMetricsOverride",

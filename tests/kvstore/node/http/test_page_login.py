@@ -116,6 +116,28 @@ def test_changed_password_is_asked_for_and_clears_nothing_that_is_typed(
     assert "does not answer" not in window.run("$('events').innerText")
 
 
+def test_another_user_inherits_nothing_from_a_login_that_has_ended(
+    guarded: Cluster, window: Browser
+) -> None:
+    set_user(guarded, "amy", ">pw", "+@all")
+    set_user(guarded, "guest", ">pw", "+cluster")
+    open_logged_out(window, guarded)
+    log_in(window, "amy", "pw")
+    window.wait_for(IS_HEALTHY)
+    window.run("$('key').value = $('value').value = 'secret', $('save').click()")
+    window.wait_for("$('outcome').innerText === 'Saved.'")
+    window.run("$('search').requestSubmit(), $('memory-all').click()")
+    window.wait_for("['found', 'memory-largest'].every(id => $(id).innerText.includes('secret'))")
+
+    set_user(guarded, "amy", "off")
+    window.wait_for(ASKS)
+    log_in(window, "guest", "pw")
+    window.wait_for(f"{IS_HEALTHY} && $('user').innerText === 'guest'")
+
+    shown = "document.querySelector('main').textContent + $('key').value + $('value').value"
+    assert "secret" not in window.run(shown)
+
+
 def test_login_in_the_url_works_and_does_not_outlast_logging_out(
     guarded: Cluster, window: Browser
 ) -> None:
@@ -200,6 +222,25 @@ def test_verdict_is_never_older_than_a_problem_that_stands_below_it(window: Brow
 
         assert window.run("$('verdict').innerText").startswith("Degraded: no answer from")
         assert "NODE_DOWN" in window.run("$('problems').innerText")
+
+
+def test_late_status_does_not_replace_a_newer_one(guarded: Cluster, window: Browser) -> None:
+    open_logged_out(window, guarded)
+    log_in(window, "default", PASSWORD)
+    window.wait_for(IS_HEALTHY)
+    window.run("var paused = 0; setTimeout = () => paused++; pollNow()")
+    window.wait_for("paused === 4")
+
+    window.run("""{
+        const replies = [];
+        fetch = () => new Promise(resume => replies.push(resume));
+        const older = refreshStatus(), newer = refreshStatus(), healthy = Response.json(last);
+        replies[1](Response.json({...last, headline: "Degraded"}));
+        newer.then(() => (replies[0](healthy), older)).then(() => self.done = true);
+    }""")
+    window.wait_for("self.done")
+
+    assert window.run("$('verdict').innerText") == "Degraded"
 
 
 def test_page_of_a_dead_node_looks_stale_until_the_node_is_back(window: Browser) -> None:
