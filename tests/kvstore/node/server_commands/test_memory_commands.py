@@ -374,6 +374,20 @@ def test_memory_report_names_only_keys_that_the_user_may_read(
     assert admin.acl_log() == []
 
 
+def test_chosen_prefixes_tell_nothing_about_keys_that_the_user_may_not_read(admin: Any) -> None:
+    run(admin, ["SET app:1 v", "SET secret:1 v", "ACL SETUSER ann on >pw +@all ~app:*"])
+    port = admin.get_connection_kwargs()["port"]
+
+    with redis.Redis(port=port, username="ann", password="pw") as ann:
+        right, wrong = (
+            ann.execute_command("MEMORY", "SCAN", 0, 0, "PREFIXES", "ap", guess)
+            for guess in ("sec", "sad")
+        )
+
+    assert right == wrong
+    assert b'"ap"' in right
+
+
 @pytest.mark.parametrize("transaction", [False, True])
 def test_memory_report_includes_earlier_writes_of_the_same_pipeline(
     admin: Any, transaction: bool
