@@ -35,6 +35,9 @@ def test_every_manual_section_named_in_a_message_exists():
     links = {link for text in texts for link in PLACE.findall(text)}
     commands = (found for text in texts for found in COMMAND.findall(text))
     links |= {(f"docs/{page.upper()}.md", section) for page, section in commands}
+    links.discard(
+        ("docs/TROUBLESHOOTING.md", "${section}")
+    )  # The page fills in one of those below.
 
     sections = (text for name, text in vars(manual_links).items() if name.endswith("_SECTION"))
     links |= {("docs/TROUBLESHOOTING.md", section) for section in sections}
