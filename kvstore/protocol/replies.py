@@ -54,8 +54,7 @@ def format_doubles(numbers: Sequence[float]) -> list[bytes]:
         or size >= 1e25
         or ("e" not in text and "." not in text[:-7])
         else _format_unusual_double(number, text)
-        for number in numbers
-        for text in [float.__repr__(number)]
+        for number, text in zip(numbers, map(float.__repr__, numbers), strict=True)
     ]
 
 

@@ -234,7 +234,7 @@ class BlockedClients(ApplyObserver):
         """
         self._call_on_loop(partial(self._cancel, client, result))
 
-    def pipeline_splitter(self, database: int) -> PipelineSplitter:
+    def pipeline_splitter(self, database: int) -> PipelineSplitter[BlockedClient]:
         """Return an object that finds where a pipeline must pause to serve blocked clients.
 
         For example, in ``LPUSH jobs a`` followed by ``LLEN jobs``, a client that is blocked on

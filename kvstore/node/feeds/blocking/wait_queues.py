@@ -152,10 +152,10 @@ def _decrement[K](counts: Counter[K], key: K) -> None:
         del counts[key]
 
 
-class PipelineSplitter:
+class PipelineSplitter[W]:
     """Decides where to split a pipeline, so that blocked clients can pop what it has pushed."""
 
-    def __init__[W](self, queues: WaitQueues[W]) -> None:
+    def __init__(self, queues: WaitQueues[W]) -> None:
         self._queues = queues
         # The keys that the pipeline may have pushed to so far, each with the command's name. Only
         # keys with blocked clients are listed.

@@ -6,7 +6,7 @@ const SILENCE_MS_MAX = 10000;  // a scan sends a line for every few hundred keys
 const percent = (part, whole) => `${(100 * part / Math.max(whole, 1)).toFixed(1)}%`;
 
 // The page's own errors are plain ones. The others come from the network, or from a timeout.
-const reasonOf = error => error.name === "Error" ? error.message : "this node does not answer.";
+const explainFailure = error => error.name === "Error" ? error.message : "this node does not answer.";
 
 async function fetchMemory(query, signal) {
   const answer = await fetchFromNode(`memory${query}`, {signal});
@@ -36,7 +36,7 @@ async function refreshOverview() {
     showOverview(await (await fetchMemory("", AbortSignal.timeout(3000))).json());
     $("memory-known").hidden = false;
   } catch (error) {
-    say($("memory-use"), `The memory is not known: ${reasonOf(error)}`);
+    say($("memory-use"), `The memory is not known: ${explainFailure(error)}`);
     $("memory-known").hidden = true;
   }
 }
@@ -111,7 +111,7 @@ async function analyze(scan) {
   try {
     showReport(await receiveReport(scan, request.signal, restartTimer));
   } catch (error) {
-    say($("memory-outcome"), request.signal.reason?.name === "AbortError" ? "Stopped." : `No report: ${reasonOf(error)}`);
+    say($("memory-outcome"), request.signal.reason?.name === "AbortError" ? "Stopped." : `No report: ${explainFailure(error)}`);
   }
   clearTimeout(timer);
   showRunning(false);
