@@ -115,6 +115,7 @@ IN_CI: Final = {
     "G17: load causes no failure, and no client waits without need": """
         cluster/test_cleanup_pace.py
         kvstore/node/overload/test_fairness.py
+        kvstore/node/overload/test_overtaking.py
         kvstore/proxy/test_memory.py::test_long_reply_arrives_whole_before_the_proxy_closes
         kvstore/proxy/test_memory.py::test_proxy_keeps_a_long_reply_only_if_it_must_and_only_once
         kvstore/proxy/test_pool_dials.py

@@ -1,7 +1,4 @@
-"""A single request overtakes the rest of other clients' pipelines, on real nodes.
-
-All clients increment one counter, so each reply shows its position in the order of execution.
-"""
+"""A node cuts a long pipeline into turns, which changes no reply, also in a failover."""
 
 import math
 from contextlib import contextmanager
@@ -17,16 +14,6 @@ from tests.support.in_process.local_cluster import Client, ClosedError, local_cl
 pytestmark = pytest.mark.slow
 
 PIPELINES, DEPTH = 8, 100
-INCREMENT = "return redis.call('INCR', KEYS[1])"
-# For each kind of request: its commands, and a function that gets the counter from the last reply.
-STEPS = {
-    "write": ([("INCR", "n")], int),
-    "script": ([("EVAL", INCREMENT, "1", "n")], int),
-    "transaction": ([("MULTI",), ("INCR", "n"), ("INCRBY", "n", "0"), ("EXEC",)], max),
-    "write and read": ([("INCR", "n"), ("GET", "n")], int),
-    "read": ([("GET", "n")], int),
-    "long read": ([("SORT_RO", "keys", "BY", "nosort", "GET", "*")], lambda found: int(found[0])),
-}
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +24,7 @@ def cluster(tmp_path_factory):
 
 @pytest.fixture
 def short_quantum(cluster):
-    """Limit a turn to about ten commands, regardless of timing and of the number of clients."""
+    """Limit a turn to some dozens of commands, regardless of timing and of the number of clients."""
     limits = {"QUANTUM_S": 0.0006, "LATENCIES_PER_QUANTUM": 0}
     with patch.multiple(fair_queue, **limits, EXPIRY_QUANTA=1e9, LONE_QUANTUM_S=0):
         queues = [*map(queue_of, cluster.nodes)]
@@ -50,56 +37,17 @@ def queue_of(node):
 
 
 @contextmanager
-def backlog(cluster, node, step):
+def backlog(cluster, node):
     """Yield clients whose pipelines are queued at ``node``, which applies nothing meanwhile."""
     clients = [node.connect() for _ in range(PIPELINES)]
     node.call("SET", "n", "0")
     for client in clients:
-        client.call("EVAL", INCREMENT, "1", "other")
+        client.call("INCR", "other")
     with node.raft.driver.applier.exclusive():
         for client in clients:
-            client.send_all(*STEPS[step][0] * DEPTH)
+            client.send_all(*[("INCR", "n")] * DEPTH)
         cluster.eventually(lambda: queue_of(node).waiting_count >= PIPELINES - 2, "they wait")
         yield clients
-
-
-def read_places(client, step, count):
-    commands, place = STEPS[step]
-    return [place([client.read() for _ in commands][-1]) for _ in range(count)]
-
-
-@pytest.mark.parametrize("role", ["primary", "secondary"])
-@pytest.mark.parametrize(
-    ("burst", "single"),
-    [
-        ("write", "script"),
-        ("write", "long read"),
-        pytest.param("script", "write", marks=pytest.mark.exhaustive),
-        ("transaction", "read"),
-        ("write and read", "transaction"),
-        *(
-            pytest.param(burst, burst, marks=pytest.mark.exhaustive)
-            for burst in ("write", "script", "transaction")
-        ),
-    ],
-)
-def test_single_request_overtakes_the_long_pipelines_of_other_clients(
-    cluster, short_quantum, role, burst, single
-):
-    primary = cluster.settle()
-    node = primary if role == "primary" else next(n for n in cluster.nodes if n is not primary)
-    node.call("SADD", "keys", "n")
-    bystander = node.connect()
-
-    with backlog(cluster, node, burst) as clients:
-        bystander.send_all(*STEPS[single][0])
-    (place,) = read_places(bystander, single, 1)
-    places = [read_places(client, burst, DEPTH) for client in clients]
-
-    assert place < PIPELINES * DEPTH / 2
-    assert all(each == sorted({*each}) for each in places)
-    assert int(node.call("GET", "n")) == PIPELINES * DEPTH + ("read" not in single)
-    assert (queue_of(node).waiting_count, queue_of(node)._in_flight) == (0, {})
 
 
 def test_pipeline_of_the_only_active_client_is_one_raft_proposal(cluster):
@@ -156,7 +104,7 @@ def test_queued_writes_are_not_lost_or_repeated_in_a_failover(cluster, short_qua
     primary = cluster.settle()
     node = next(each for each in cluster.nodes if each is not primary)
 
-    with backlog(cluster, node, "write") as clients:
+    with backlog(cluster, node) as clients:
         primary.crash()
     primary.start()
     cluster.settle()
