@@ -74,7 +74,7 @@ class Code(StrEnum):
         "Delete keys, or give the nodes more memory. If they have memory to spare, raise the limit "
         "with `CONFIG SET maxmemory SIZE`.", links.FULL_SECTION)
     DISK_FULL = ("DISK_FULL", _CRITICAL, "writes are refused, because a disk is almost full",
-        "Delete keys or old files, or enlarge the volume.", links.FULL_SECTION)
+        "Delete keys, old backups or other files, or enlarge the volume.", links.FULL_SECTION)
     CLIENTS_FULL = ("CLIENTS_FULL", _CRITICAL, "new clients are refused by {nodes}",
         "Find the application with `kv-cluster top`, and close its connections with `CLIENT "
         "KILL`. Or raise the limit with `CONFIG SET maxclients NUMBER`.", links.CLIENTS_SECTION)

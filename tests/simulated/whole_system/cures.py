@@ -163,10 +163,33 @@ class Operator:
             return
         self._act(f"deletes {len(keys) // 3} of {len(keys)} large values")
         poll_until(lambda: not isinstance(self._call("DEL", *keys[::3]), Error), FREED_WITHIN_S, 1)
-        if not poll_until(lambda: self._call("SET", "probe", 1) == "OK", FREED_WITHIN_S, 1):
-            codes = " ".join(each["code"] for each in self._cluster.primary().status()["problems"])
-            text = f"deleting a third of the large values does not end {problem['code']}: {codes}"
-            history.abort("cure", text)
+        if self._await_writes():
+            return
+        if "old backups" in problem["cure"] and self._delete_old_backups() and self._await_writes():
+            return
+        codes = " ".join(each["code"] for each in self._cluster.primary().status()["problems"])
+        text = f"deleting a third of the large values does not end {problem['code']}: {codes}"
+        history.abort("cure", text)
+
+    def _await_writes(self) -> bool:
+        return bool(poll_until(lambda: self._call("SET", "probe", 1) == "OK", FREED_WITHIN_S, 1))
+
+    def _delete_old_backups(self) -> bool:
+        """Delete all but each node's newest backup, and return whether there were any.
+
+        A small disk has the documented size for one backup, and a node never deletes the others to
+        make room for writes.
+        """
+        old = [
+            path
+            for node in self._cluster.nodes
+            for path in sorted(node.disk.path.glob("backups/*.backup"))[:-1]
+        ]
+        if old:
+            self._act(f"deletes {len(old)} old backups")
+        for path in old:
+            path.unlink(missing_ok=True)
+        return bool(old)
 
     def _enlarge_disks(self, problem: dict) -> None:
         """Double the named nodes' disks, but only after a flood of data and without DISK_FULL."""

@@ -105,6 +105,13 @@ def test_cluster_with_small_disks_keeps_making_backups_after_a_restore() -> None
     assert done.returncode == 0, done.stdout
 
 
+@pytest.mark.exhaustive
+def test_writes_return_once_old_backups_are_deleted_from_a_full_disk() -> None:
+    done = run_simulator("--seed 145040 --no-shrink")
+
+    assert done.returncode == 0, done.stdout
+
+
 def test_ci_seeds_cover_every_workload_and_fault() -> None:
     """A workload or fault that does not fit its seed's setup is silently left out of the plan."""
     plans = [Plan.pick(seed, only.split(",")) for seed, only in CI_SEEDS.items()]

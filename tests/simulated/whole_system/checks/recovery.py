@@ -147,6 +147,9 @@ def compare_with_new_cluster(site: Site) -> None:
     used = site.cluster
     used.primary().call("UNLINK", "filler", "spike", "probe")
     backup = site.back_up(used, "used.kv")
+    if site.setup.has_small_disk:
+        # That backup may have taken the room for writes, until the node measures its disk again.
+        time.sleep(0.5)
     # The last requests may have overloaded a slow node, whose alarm takes seconds to clear.
     poll_until(lambda: "NODE_SLOW" not in _list_problem_codes(used), SLOW_FADES_S, 1)
     answers, costs, resources = _ask(site, used), _measure_costs(used), _count_resources(used)
