@@ -1,5 +1,10 @@
-"""The programs in examples/proxy, run through a real proxy. Each is skipped without its library."""
+"""The programs in examples/proxy and examples/agents, run through a real proxy.
 
+Those of examples/proxy are skipped without their library.
+"""
+
+import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -15,6 +20,7 @@ from kvstore.testing import Cluster
 from tests.compatibility.releases.examples import example_files
 from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.processes.proxy import ProxyProcess
+from tests.support.program import run_program
 
 FILES = {
     "redis-py": "redis_py.py",
@@ -97,3 +103,23 @@ def test_each_proxy_example_increments_the_counter_exactly_once(
         assert done.returncode == 0, done.stderr
         assert done.stdout.splitlines()[-1] == "42"  # Sidekiq prints log lines first.
         assert client.get("visits") == b"42"
+
+
+@pytest.mark.cluster
+@pytest.mark.slow
+@pytest.mark.proof
+@pytest.mark.exhaustive
+@pytest.mark.timeout(600)
+def test_langgraph_example_continues_its_conversation_in_a_second_run(
+    proxy: ProxyProcess, tmp_path: Path
+) -> None:
+    source = example_files("agents")["langgraph_app.py"]
+    packages = shlex.split(source.partition("\n")[0].removeprefix("# pip install "))
+    pip = (sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--target=.")
+    run_program((*pip, *packages), tmp_path, os.environ)
+    (tmp_path / "app.py").write_text(source.replace("6379", str(proxy.port)))
+
+    outputs = [run_program((sys.executable, "app.py"), tmp_path, os.environ) for _ in range(2)]
+
+    turn = ["hello", "You said: hello"]
+    assert [output.splitlines()[-1] for output in outputs] == [str(turn), str(turn * 2)]
