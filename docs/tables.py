@@ -61,12 +61,8 @@ _GROUPS: Final = {
     "connection": "login, database, protocol",
     "server": "figures, settings, users, replicas",
 }
-
-
-# In place of a summary that is written for the authors of clients.
-_SUMMARIES: Final = {
-    "ONCE": "Makes a connection's requests safe to repeat, in [a batch session](#batch-sessions). Only `kvstore.redis` and `kv-proxy` need it.",
-}
+# Commands that only the project's own tools and libraries need. The page just names them.
+_FOR_TOOLS: Final = ("HANDOVER", "MRESTORE", "ONCE", "TOP")
 
 
 def insert_into_page(kind: str, name: str, text: str) -> tuple[Path, str]:
@@ -84,7 +80,7 @@ def render_tables() -> dict[str, str]:
         "settings": _settings_table(),
         "redis.conf": _redis_conf_table(),
         "commands": _commands_tables(),
-        "problems": _problems_table(),
+        "problems": _problem_list(),
         "metrics": _metrics_table(),
         "decisions": _decisions_table(),
         "files": _manifest(),
@@ -128,10 +124,12 @@ def _commands_tables() -> str:
         if known:
             as_redis.append((f"`@{group}`", topics, " ".join(f"`{each.name}`" for each in known)))
         others += (
-            (f"`{each.usage}`", _SUMMARIES.get(each.name, each.summary))
+            (f"`{each.usage}`", each.summary)
             for each in members
-            if each not in known
+            if each not in known and each.name not in _FOR_TOOLS
         )
+    for_tools = ", ".join(f"`{COMMANDS[name].name}`" for name in _FOR_TOOLS)
+    others.append((for_tools, "Used by KV Store's own tools and libraries."))
     return "\n\n".join(
         (
             _table(("group", "for", "commands that work as in Redis"), as_redis),
@@ -140,20 +138,22 @@ def _commands_tables() -> str:
     )
 
 
-def _problems_table() -> str:
-    """List the problem codes that have no section of their own."""
-    rows = ((f"`{code}`", code.cure) for code in Code if code.section == MESSAGES_SECTION)
-    return _table(("problem", "do"), rows)
+def _problem_list() -> str:
+    """List the problem codes that have no section of their own. The status gives their cures."""
+    return ", ".join(f"`{code}`" for code in Code if code.section == MESSAGES_SECTION) + "."
 
 
 def _metrics_table() -> str:
-    """List the metrics of a node and of the proxy, each with its labels and its help text."""
-    lines = ["metric | meaning", "---|---"]
-    for module in (node_metrics, proxy_metrics):
-        for name, text in module.METRICS.items():
-            labels = f"{{{','.join(module.LABELS[name])}}}" if name in module.LABELS else ""
-            lines.append(f"`{name}{labels}` | {text}")
-    return "\n".join(lines)
+    """List the metrics of a node and of the proxy, with their labels. ``/metrics`` explains them."""
+    rows = (
+        (owner, ", ".join(f"`{name}{_labels(module.LABELS.get(name))}`" for name in module.METRICS))
+        for owner, module in (("a node", node_metrics), ("`kv-proxy`", proxy_metrics))
+    )
+    return _table(("of", "metrics, with their labels"), rows)
+
+
+def _labels(names: Sequence[str] | None) -> str:
+    return f"{{{','.join(names)}}}" if names else ""
 
 
 def _decisions_table() -> str:
