@@ -60,18 +60,22 @@ class Mirrors(Workload):
         self.values[client], client.heard_s = value, history.now_s
 
     def keep_listening(self, listen, client: Client, mode: str = "") -> None:
-        """Run ``listen``, which yields after each message, and reconnect after each error."""
+        """Run ``listen``, which yields after each message, and reconnect after each error.
+
+        After a reply, it yields the time of the request. A proxy that must close a connection first
+        answers its request, so a fault since then explains the close.
+        """
         while True:
             since_s, backlog_ends_s, opened_s = None, 0.0, history.now_s
             try:
                 with client.connect_bare() as connection:
-                    for _ in listen(client, connection):
+                    for asked_s in listen(client, connection):
                         # After such a long silence, the node may have closed the connection, and
                         # this may be old buffered data.
                         if not backlog_ends_s and history.now_s > (since_s or math.inf) + STALL_S:
                             backlog_ends_s = history.now_s + 1
                         if history.now_s > backlog_ends_s:
-                            since_s, backlog_ends_s = history.now_s, 0.0
+                            since_s, backlog_ends_s = asked_s or history.now_s, 0.0
             except OSError as error:
                 is_idle = self.can_be_idle and client.may_have_been_idle(opened_s, history.now_s)
                 if since_s is not None and not is_idle:
@@ -228,9 +232,10 @@ class Caches(Mirrors):
             require(reader.call("CLIENT", "TRACKING", "ON", *mode))
             while True:
                 reads = [("CLIENT", "CACHING", "YES")] * (mode == ["OPTIN"]) + [("GET", self.name)]
+                asked_s = history.now_s
                 value = self.values[client] = int(require(reader.pipeline(reads)[-1]))
                 client.heard_s = history.now_s
-                yield
+                yield asked_s
                 self._await_invalidation(client, connection, reader, value)
 
     def _await_invalidation(
