@@ -22,21 +22,23 @@ fail() {
 }
 
 # Prints "VERSION COMMIT" for each release, newest first. A commit can't contain its own hash, so the newest release
-# names none until the next section begins. Until then, it is its tag, or else the commit that is checked out.
+# names none until the next section begins. Its COMMIT is then "line:N", where N is the line that dates it.
 list_releases() {
     git show HEAD:./CHANGELOG.md | awk '
         /^## / { version = $2; sections++ }
         /^(Released|The first release,) on / {
             if (sub(/.* as commit /, "")) { sub(/[^0-9a-f].*/, ""); print version, $0 }
-            else if (sections == 1) print version, "HEAD"
+            else if (sections == 1) print version, "line:" NR
         }
     '
 }
 
 resolve() {  # VERSION COMMIT
-    [[ $2 == HEAD ]] && git rev-parse --quiet --verify "refs/tags/v$1^{commit}" && return
-    git rev-parse --quiet --verify "$2^{commit}" ||
-        fail "this clone lacks $2, the commit of $1. If it is shallow, run 'git fetch --unshallow'."
+    local commit=$2
+    # The release is the commit that wrote its date. If a shallow clone ends too early to tell, the hash begins with "^".
+    [[ $commit != line:* ]] || commit=$(git blame -l -s -L "${commit#line:},+1" HEAD -- CHANGELOG.md | cut -d ' ' -f 1)
+    [[ $commit != ^* ]] && git rev-parse --quiet --verify "$commit^{commit}" ||
+        fail "this clone lacks the commit of $1. If it is shallow, run 'git fetch --unshallow'."
 }
 
 check_out() {  # VERSION

@@ -15,6 +15,7 @@ from tests.support.program import ROOT
 
 pytestmark = pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
 
+PRODUCT: Final = "kvstore raft deploy packaging ':(glob)*.py' pyproject.toml requirements.txt"
 # Git must neither read the user's settings nor act on the repository of a hook that runs the tests.
 ENVIRON: Final = {
     "PATH": os.environ["PATH"],
@@ -50,7 +51,7 @@ def manuals_command(version: str) -> str:
 def commits(tmp_path: Path) -> dict[str, str]:
     """Create ``origin`` with two releases, and its ``clone``. Return the commit of each release.
 
-    The first release lacks the script, and the second has a fix after the commit that dated it.
+    The first release lacks the script, and other commits follow the one that dated the second.
     """
     origin = tmp_path / "origin"
     output_of(tmp_path, "git init -q -b main origin")
@@ -62,8 +63,9 @@ def commits(tmp_path: Path) -> dict[str, str]:
         "## 0.10.0\n\nReleased on 2027-01-02.\n\n"
         f"## 0.1.0\n\nThe first release, on 2027-01-01, as commit {first[:8]}.\n"
     )
-    commit_changelog(origin, changelog)
     newest = commit_changelog(origin, changelog)
+    commit_changelog(origin, f"# Changelog\n\n{changelog}")
+    commit_changelog(origin, f"# Changelog\n\n{changelog}")
     output_of(tmp_path, "git clone -q origin clone")
     return {"0.1.0": first, "0.10.0": newest}
 
@@ -99,20 +101,36 @@ def test_make_tags_tags_every_release_and_moves_no_tag(tmp_path, commits):
     output_of(clone, "make tags && make tags")
     assert {each: output_of(clone, f"git rev-parse v{each}") for each in commits} == commits
 
-    refused = run(clone, "git tag -f v0.1.0 HEAD && make tags")
+    refused = run(clone, "git tag -f v0.1.0 v0.10.0 && make tags")
 
     assert "were not moved: v0.1.0." in refused.stderr
     assert output_of(clone, "git rev-parse v0.1.0") == commits["0.10.0"]
 
 
 @pytest.mark.slow
-def test_tag_of_the_newest_release_wins_over_later_commits(tmp_path, commits):
-    clone = tmp_path / "clone"
-    output_of(clone, "deploy/releases.sh tags && git commit -q --allow-empty -m later")
+@pytest.mark.parametrize("command", ["checkout 0.10.0", "tags"])
+def test_shallow_clone_does_not_take_its_oldest_commit_for_the_release(tmp_path, commits, command):
+    output_of(tmp_path, f"git clone -q --depth 1 file://{tmp_path}/origin shallow")
 
-    output_of(clone, "deploy/releases.sh tags && deploy/releases.sh checkout 0.10.0")
+    refused = run(tmp_path / "shallow", f"deploy/releases.sh {command}")
 
-    assert output_of(clone, "git rev-parse HEAD") == commits["0.10.0"]
+    assert refused.returncode == 1
+    assert "git fetch --unshallow" in refused.stderr
+    assert not output_of(tmp_path / "shallow", "git tag")
+
+
+@pytest.mark.slow
+def test_no_later_code_bears_the_name_of_a_release(tmp_path):
+    if run(ROOT, "git rev-parse --is-shallow-repository").stdout.strip() != "false":
+        pytest.skip("needs the whole Git history")
+    output_of(tmp_path, f"git clone -q --shared '{ROOT}' clone")
+    clone, head = tmp_path / "clone", output_of(ROOT, "git rev-parse HEAD")
+
+    checkout = run(clone, f"deploy/releases.sh checkout {VERSION}")
+
+    changed = output_of(clone, f"git diff --name-only HEAD {head} -- {PRODUCT}")
+    assert checkout.returncode == 0 or "is not a release" in checkout.stderr, checkout.stderr
+    assert not changed, f"{VERSION} is released. Begin the next version, as CONTRIBUTING.md says"
 
 
 @pytest.mark.slow
