@@ -12,6 +12,7 @@ EXIT_FAILOVER_S = 1.0
 SILENT_FAILOVER_S = 2.0
 CUT_LINK_FOUND_S = 3.0
 SICK_NODE_FOUND_S = 5.0
+BUSY_DELAYS_KEPT_S = 10.0  # How long late pings count as the load of a busy primary.
 DELAYS_KEPT_S = 120.0  # How long slow round trips keep lengthening the wait for a silent primary.
 HANG_KEPT_S = 10.0  # How long a busy primary gets extra time after it has survived a hang (ADR 63).
 FAILOVER_TIMEOUT_S = 30.0  # How long kv-proxy and kvstore.redis search for a node that serves.

@@ -82,7 +82,8 @@ class Trouble:
         self.incidents: list[Incident] = []
         # One set for each failed node, and one with both ends of each cut link.
         self.failed: list[set[Node]] = []
-        self.slow_link_ended_s = -math.inf  # When the last fault with very slow round trips ended.
+        # Until then, the round trips of an earlier fault may lengthen the wait for a silent primary.
+        self.delays_kept_until_s = -math.inf
         self._excuses: list[Excuse] = []
 
     @property

@@ -1,5 +1,6 @@
 """Faults of the network."""
 
+import math
 import signal
 import time
 from collections.abc import Iterator
@@ -13,6 +14,8 @@ from tests.simulated.whole_system.history import history
 from tests.simulated.whole_system.kernel.network import network
 from tests.simulated.whole_system.kernel.scheduler import Machine, kernel
 from tests.simulated.whole_system.limits import (
+    BUSY_DELAYS_KEPT_S,
+    DELAYS_KEPT_S,
     SILENT_FAILOVER_S,
     Harm,
     Limit,
@@ -77,8 +80,13 @@ def bad_network(strike: Strike):
     network.extra_delay_s[node.machine] += delay_s
     network.loss_chance[node.machine] += loss
     yield
+    trouble, until_s = strike.site.trouble, -math.inf
     if delay_s > 0.1:
-        strike.site.trouble.slow_link_ended_s = history.now_s
+        until_s = history.now_s + DELAYS_KEPT_S
+    elif loss and strike.site.setup.has_slow_processors:
+        # The peers of a busy primary can't tell a retransmitted ping from one that its load delays.
+        until_s = history.now_s + BUSY_DELAYS_KEPT_S
+    trouble.delays_kept_until_s = max(trouble.delays_kept_until_s, until_s)
     del network.extra_delay_s[node.machine], network.loss_chance[node.machine]
 
 

@@ -11,7 +11,6 @@ from tests.simulated.whole_system.cluster import Node
 from tests.simulated.whole_system.history import history
 from tests.simulated.whole_system.limits import (
     CUT_LINK_FOUND_S,
-    DELAYS_KEPT_S,
     EXIT_FAILOVER_S,
     FAILOVER_TIMEOUT_S,
     HANG_KEPT_S,
@@ -119,7 +118,7 @@ class Strike:
         self._excuse_failure(node, harms)
         self._excuse_failover(self.reach_users_of(node), SILENT_FAILOVER_S)
         self._record_silence(node)
-        was_link_slow = history.now_s < self.site.trouble.slow_link_ended_s + DELAYS_KEPT_S
+        was_link_slow = history.now_s < self.site.trouble.delays_kept_until_s
         if was_link_slow or self.site.setup.has("--early-failover=no"):
             timeout_s = self.site.setup.election_timeouts_s[1]
             self.excuse(Limit.LATE_FAILOVER, self.reach_users_of(node), wait_s=timeout_s)
