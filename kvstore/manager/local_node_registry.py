@@ -846,7 +846,10 @@ class LocalNodes:
                 "nodes, so it is not recorded. Set its KV_ variable, or give it again after --"
             )
         if port := next((flag for flag in own if flag_name(flag) == "--port"), ""):
-            obstacle = f"it had {port}, and would get {node.port}. Give the --base-port that fits"
+            obstacle = (
+                f"it had {port}, and would get {node.port}. Start it by hand, or give `start` the "
+                "--base-port that fits"
+            )
         if port or not (own or self._shared_args != self._server_args):
             return _with_page(replace(node, obstacle=obstacle), shared)
         try:

@@ -41,6 +41,7 @@ from kvstore.store.data.rdb.serialization import (
     RdbError,
     RdbReader,
     RdbValue,
+    UnknownTypeError,
     read_value,
 )
 from kvstore.store.data.rdb_value_conversion import import_value
@@ -160,7 +161,10 @@ class Replay:
                 with mmap(file.fileno(), 0, access=ACCESS_READ) as data:
                     yield data
         except RdbError as error:
-            raise ReplayError(f"{path}: {error}. Replace it with a good copy") from None
+            # A file with an unknown type is intact, and the error says what to do.
+            is_intact = isinstance(error.__cause__, UnknownTypeError)
+            advice = "" if is_intact else ". Replace it with a good copy"
+            raise ReplayError(f"{path}: {error}{advice}") from None
         except AofError as error:
             raise ReplayError(
                 f"{path}: {error}. Copy it, and cut it off there with redis-check-aof --fix"

@@ -255,6 +255,16 @@ def test_rdb_load_error_names_the_key_with_an_unsupported_type(tmp_path: Path) -
         load(tmp_path)
 
 
+def test_dump_with_a_type_of_a_newer_redis_is_not_called_damaged(tmp_path: Path) -> None:
+    dump = b"REDIS0019\xfa\x09redis-ver\x068.14.0\xfe\x00\x50\x01x\x01v\xff" + bytes(8)
+    write(tmp_path, {"dump.rdb": dump})
+
+    with pytest.raises(RedisDataError, match="Import from the running server") as refusal:
+        load(tmp_path)
+
+    assert "good copy" not in str(refusal.value)
+
+
 def test_aof_truncated_at_any_byte_yields_its_complete_commands() -> None:
     pieces = SET_A, b"#TS:1\r\n", log_of("MULTI", "SET b 1", "SET c 1", "EXEC"), log_of("SET d 1")
     whole = b"".join(pieces)
