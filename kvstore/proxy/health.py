@@ -20,7 +20,7 @@ _TIMEOUT_S: Final = 5.0
 _HEAD_BYTES_MAX: Final = 16 * 1024
 _CONNECTIONS_MAX: Final = 16
 # Each metric's help text. A name that ends in ``_total`` is a counter, and all others are gauges.
-# ``make tables`` puts them into docs/MONITORING.md.
+# ``make tables`` puts their names into docs/MONITORING.md.
 METRICS: Final = {
     "kv_proxy_ready": "Whether /readyz succeeds.",
     "kv_proxy_node_in_use": "Whether the proxy uses this node.",

@@ -5,7 +5,7 @@ figures just for this module: a scrape reads what it tracks anyway. This needs t
 ``prometheus_client``.
 
 To add a metric, give it a row in ``METRICS``, with a name that ends in its unit, and yield its
-value from ``_counters`` or ``_gauges``. ``make tables`` puts it into docs/MONITORING.md.
+value from ``_counters`` or ``_gauges``. ``make tables`` puts its name into docs/MONITORING.md.
 """
 
 import itertools
