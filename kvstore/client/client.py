@@ -71,6 +71,7 @@ UNSUITABLE_COMMANDS: Final[Mapping[bytes, str]] = {
         if row.name != "CLIENT"
     },
     **{name.encode(): "open_subscription() gives the messages" for name in SUBSCRIBE_COMMANDS},
+    b"MULTI": "execute_transaction() sends a whole transaction",
     b"AUTH": "as_user() gives a client with another login",
     b"SELECT": "in_database() gives a client for another database",
     b"FOLLOW": "watch() gives the changes one by one",
@@ -97,7 +98,10 @@ def _to_bytes(argument: object) -> bytes:
     # address the wrong key.
     if isinstance(argument, bool) or not isinstance(argument, str | Number):
         several = isinstance(argument, Iterable) and not isinstance(argument, bytearray)
-        hint = "; to pass all that is in it, write delete(*keys), exists(*keys) or mget(keys)"
+        hint = (
+            "; to pass all that is in it, write delete(*keys), exists(*keys), mget(keys), "
+            "execute(*arguments) or execute_transaction(*requests)"
+        )
         raise TypeError(
             f"a key, or any argument of a request, is text, bytes or a number, not {argument!r:.80}"
             f" ({type(argument).__name__}){hint if several else ''}"

@@ -265,8 +265,8 @@ def _describe_coverage(pasts: Iterable[ClusterHistory], unix_ms: int) -> str:
     if not spans:
         return (
             "No point in time can be restored: there is no backup here from before the nodes' logs "
-            "begin. If there is one elsewhere, name its directory too: --from DIR,DIR. Nodes with "
-            "--backup-every make backups"
+            "begin. If there is one elsewhere, name its directory too: --from DIR,DIR. A restored "
+            "cluster needs a backup that was made after the restore. Nodes with --backup-every make backups"
         )
     text = "These periods can be restored:" + "".join(
         f"\n  {format_time(begin)} to {format_time(end)}" for begin, end in sorted(spans)

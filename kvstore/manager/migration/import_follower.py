@@ -31,6 +31,10 @@ ROUND_S_MIN: Final = 0.2
 POLL_INTERVAL_S: Final = 0.5
 STATUS_INTERVAL_S: Final = 5.0
 CAUGHT_UP_S: Final = 3.0
+_SWITCH_DESPITE_SKIPPED_KEYS: Final = (
+    "The sides differ in the keys listed above, so first delete or correct those. To switch "
+    "although the import will then exit with 1"
+)
 _OUTAGES: Final = (OSError, BusyError, NoPrimaryError, NotPrimaryError, OutcomeUnknownError)
 
 
@@ -90,6 +94,8 @@ class Follower:
                 break
             except (StaleComparisonError, *_OUTAGES) as error:
                 why = str(error).rstrip(".")
+                if isinstance(error, OSError):
+                    why = f"a connection to Redis or to this cluster has failed ({why})"
                 if self._polled_s >= failed_s:  # This is a new outage.
                     failed_s = time.monotonic()
                 if time.monotonic() - failed_s > OUTAGE_TIMEOUT_S:
@@ -191,7 +197,8 @@ class Follower:
             self._report(self._skipped.save() or "No key is left out any more.")
         if not self._is_finishing:
             lag = "Nothing changes in Redis" if is_quiet else f"{behind_s:.1f} s behind Redis"
-            status = f"{lag}. To switch, stop your applications, then press Ctrl-C or send SIGTERM."
+            switch = _SWITCH_DESPITE_SKIPPED_KEYS if self._skipped_count else "To switch"
+            status = f"{lag}. {switch}, stop your applications, then press Ctrl-C or send SIGTERM."
         elif written:
             status = f"Redis' last writes were to keys such as {format_key_names(written)}."
         else:

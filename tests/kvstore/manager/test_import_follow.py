@@ -30,7 +30,7 @@ pytestmark = [
 ]
 
 EQUAL = "Both sides are equal"
-READY = "To switch, stop your applications"
+READY = "stop your applications, then press Ctrl-C"
 AGAIN = "All keys are compared again"
 LIBRARY = "#!lua name=lib\nredis.register_function('one', function() return 1 end)"
 
@@ -296,6 +296,18 @@ def test_key_that_was_left_out_is_forgotten_once_redis_deletes_it(
         assert EQUAL in run.finish()
 
     assert not [*Path().glob("*.left-out.jsonl")]
+
+
+def test_follower_advises_the_switch_only_once_no_key_differs(
+    single: Cluster, source: Any, here: Any
+) -> None:
+    source.set("theirs", "x")
+    here.set("ours", "x")
+    with following(single, source) as run:
+        run.await_line("first delete or correct those")
+        here.delete("ours")
+        run.await_line("To switch, stop your applications")
+        assert EQUAL in run.finish()
 
 
 def test_import_follows_through_a_failover_of_this_cluster(source: Any, here: Any) -> None:

@@ -38,7 +38,7 @@ function allow() {  // shows the editor's state, and enables only the controls t
   say($("facts"), isElsewhere() ? `This draft is from database ${opened.database}. Save creates a new key in database ${$("database").value}.` : opened.facts ?? "");
   const isAboutAnother = write && (write.target !== opened || write.database !== $("database").value);
   say($("outcome"), isAboutAnother ? `${formatKey(write.key)} in database ${write.database}: ` : "", write?.outcome ?? "");
-  say($("elsewhere"), ...takesWrites || !last ? [] : last.primary ? ["To change keys, open the page of the primary: ", pageOf(last.primary)] : ["Keys can't be changed while there is no primary."]);
+  say($("elsewhere"), ...takesWrites || isPending || !last ? [] : last.primary ? ["To change keys, open the page of the primary: ", pageOf(last.primary)] : ["Keys can't be changed while there is no primary."]);
 }
 
 function setOpened(state) {
