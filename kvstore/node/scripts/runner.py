@@ -8,7 +8,7 @@ Rule 1: a command on keys goes into the log if it changed something here. Comman
 deterministic, so on the same state it does the same on every node, and takes the same revision.
 Even a read goes into the log if it has deleted an expired key, or has met any other expiry that is
 later than the last log entry. The script's time is then in the log before a client sees what has
-expired, so that nothing can come back (guarantee G5 in the README). A command that may concern the
+expired, so that nothing can come back (guarantee G5 in the manual). A command that may concern the
 element of a blocking pop is logged too (``kvstore/node/scripts/worker_popped_keys.py``).
 Rule 2: a limit never leaves a *step* (a script, command or transaction) half done. If a step has
 hit a limit and has also written, the batch ends with ``StepRefusedError``, even if the script

@@ -78,6 +78,9 @@ class TaskRunner:
 
     def _advance(self) -> None:
         """Run the current task, or else the next one, until it has to wait."""
+        # A loop that is closing calls this under its own lock, which ``_register`` takes under ours.
+        if self._is_stopping:
+            return
         with self._lock:
             if self._is_on_thread or self._is_stopping:
                 return
