@@ -171,11 +171,6 @@ class StoreMachine(StateMachine):
         self.notified_index = self.store.applied_index
         return applied
 
-    @property
-    def started_index(self) -> int:
-        """The index of the last log entry that is applied, even if only in part."""
-        return self.store.applied_index + (self._in_progress is not None)
-
     def _apply_locked(self, entries: Iterable[Entry]) -> list[Sequence[Result]]:
         applied: list[Sequence[Result]] = []
         until_s = self.clock.now_s() + STEP_S_MAX

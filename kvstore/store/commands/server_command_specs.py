@@ -390,7 +390,7 @@ TABLE: Final = (
             "Like PUBLISH, for a shard channel.",
             check=check_channel, level=LOGGED_MESSAGES_LEVEL),
     _pubsub("PUBSUB subcommand [argument ...]", -2, "", NO_KEYS, "2.8.0",
-            "Shows which channels have subscribers at this node.",
+            "Shows which channels have subscribers at any node.",
             subcommands=_PUBSUB),
     _pubsub("FOLLOW pattern [pattern ...] [SINCE revision]", -2, "subscribes", NO_KEYS, _KV_VERSION,
             "Streams changes of the matching keys: new ones, or all after a revision. With SINCE "

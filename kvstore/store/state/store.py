@@ -128,7 +128,6 @@ from kvstore.store.state.system_keys import (
     LIBRARIES,
     OLD_DEFAULT_USER,
     PEER_AUTH_REQUIRED,
-    SETTINGS,
     USER,
     SystemKeyspace,
 )
@@ -343,11 +342,6 @@ class KeyValueStore:
     def migrated_error(self) -> KVError | None:
         """The error for key commands once all keys have moved to another store, or else None."""
         return self.migration.error if self.migration and self.migration.is_done else None
-
-    @property
-    def settings_revision(self) -> int:
-        """The revision at which CONFIG SET last changed the cluster's settings; 0 if it never did."""
-        return self.system_version(SETTINGS)
 
     @property
     def keeps_changes(self) -> bool:
