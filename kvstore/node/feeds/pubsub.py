@@ -19,7 +19,7 @@ from contextlib import AbstractContextManager
 from typing import Final, Protocol
 
 from kvstore.errors import TooLargeError
-from kvstore.protocol.glob_patterns import Matcher, compile_glob, glob_match
+from kvstore.protocol.glob_patterns import Matcher, compile_glob, glob_match, needs_regex
 from kvstore.protocol.resp import encode_push
 from kvstore.protocol.subscription_kind import Subscription, SubscriptionKind
 from raft.transport.event_loop import EventLoop
@@ -27,9 +27,12 @@ from raft.util.clock import Clock
 
 NAMES_BYTES_MAX: Final = 32 << 20  # the limit for one client's channel names and patterns together
 NAME_OVERHEAD_BYTES: Final = 64  # even a short name takes some memory
-# Every node compiles a pattern while it applies the log, at about 12 ms for each KiB. So a byte of
-# a pattern counts this many times, which leaves a client 256 KiB of patterns.
+# Every node matches each message against each pattern. So a byte of a pattern counts this many
+# times, which leaves a client 256 KiB of patterns.
 PATTERN_WEIGHT: Final = 128
+# Every node compiles a pattern while it applies the log. If that needs a regex, a byte counts this
+# many times more, which leaves a client 16 KiB of such patterns, or 0.2 s of compiling.
+REGEX_WEIGHT: Final = 16
 # Buffered Pub/Sub messages are sent as soon as they exceed this size. A larger batch might not fit
 # into a socket's send buffer.
 DEFERRED_BYTES_MAX: Final = 16 * 1024
@@ -65,10 +68,16 @@ Listeners = dict[Subscriber, None]  # an ordered set, oldest subscription first
 _NO_LISTENERS: Final[Listeners] = {}
 
 
+def weigh_compilation(kind: SubscriptionKind, name: bytes) -> int:
+    """Return the size of a name, times REGEX_WEIGHT if it is a pattern that is slow to compile."""
+    is_slow = kind is SubscriptionKind.PATTERN and needs_regex(name)
+    return REGEX_WEIGHT * len(name) if is_slow else len(name)
+
+
 def _weigh(kind: SubscriptionKind, name: bytes) -> int:
     """Return how much a subscription counts against NAMES_BYTES_MAX."""
     weight = PATTERN_WEIGHT if kind is SubscriptionKind.PATTERN else 1
-    return weight * len(name) + NAME_OVERHEAD_BYTES
+    return weight * weigh_compilation(kind, name) + NAME_OVERHEAD_BYTES
 
 
 class PubSub:
@@ -112,7 +121,8 @@ class PubSub:
         if self._names_bytes[subscriber] + added_bytes > NAMES_BYTES_MAX:
             raise TooLargeError(
                 f"a client may listen to names of {NAMES_BYTES_MAX} bytes at most, or to patterns of "
-                f"{NAMES_BYTES_MAX // PATTERN_WEIGHT}: use fewer, or several connections"
+                f"{NAMES_BYTES_MAX // PATTERN_WEIGHT}, where one with ?, [ or \\ counts {REGEX_WEIGHT} "
+                "times: use fewer, or several connections"
             )
         patterns = (name for kind, name in subscriptions if kind is SubscriptionKind.PATTERN)
         return {name: compile_glob(name) for name in patterns}

@@ -14,9 +14,10 @@ On the primary, this module also drops the subscribers of processes that are gon
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from itertools import islice
+from itertools import islice, starmap
 from typing import Final
 
+from kvstore.node.feeds.pubsub import weigh_compilation
 from kvstore.node.persistence.state_machine import StoreMachine
 from kvstore.protocol.subscriber_command import Action, SubscriberCommand
 from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
@@ -161,11 +162,11 @@ class SubscriberProposals:
 
 
 def _take_batch(queued: Iterable[SubscriberCommand]) -> list[SubscriberCommand]:
-    """Return the first commands, up to the one that fills a log entry with its names."""
+    """Return the first commands, up to the one whose names fill a log entry or a step of work."""
     batch, size_bytes = [], 0
     for command in islice(queued, PROPOSED_COMMANDS_MAX):
         batch.append(command)
-        size_bytes += sum(len(name) for _, name in command.subscriptions)
+        size_bytes += sum(starmap(weigh_compilation, command.subscriptions))
         if size_bytes >= SHARED_ENTRY_BYTES_MAX:
             break
     return batch

@@ -23,12 +23,20 @@ docs/adr/0057.
 import hashlib
 import re
 import secrets
+import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from kvstore.errors import BadRequestError, ChangesGoneError, KVError, NoPrimaryError, from_raft
+from kvstore.errors import (
+    BadRequestError,
+    ChangesGoneError,
+    KVError,
+    NoPrimaryError,
+    TooLargeError,
+    from_raft,
+)
 from kvstore.node.feeds.message_backlog import MessageBacklog
 from kvstore.node.feeds.pubsub import Message, PubSub, Subscriber
 from kvstore.node.feeds.subscriber_proposals import SubscriberProposals
@@ -46,6 +54,7 @@ from kvstore.protocol.subscriber_command import (
 from kvstore.protocol.subscription_kind import Subscription, SubscriptionKind
 from kvstore.store.data.engine.execution_context import PublishedMessage, PubSubEvent
 from kvstore.store.state.local.apply_observers import AppliedChanges, ApplyObserver
+from kvstore.store.state.subscriptions import measure_subscription
 from kvstore.version import LOGGED_MESSAGES_LEVEL
 from raft.core.errors import NoSpaceError
 from raft.node import RaftNode
@@ -126,6 +135,8 @@ class Subscribers(ApplyObserver):
         self._lock = threading.RLock()
         self.pubsub = PubSub(self._lock, node.clock, node.loop)
         self.backlog = MessageBacklog(bytes_max, machine.store.applied_index + 1)
+        self.table_bytes_max = sys.maxsize
+        self._pending_bytes = 0  # the size of the new subscriptions that wait for their commit
         self._by_client: dict[Subscriber, _Registration] = {}
         self._by_id: dict[bytes, _Registration] = {}
         self._resumable: dict[Subscriber, _Registration] = {}  # those that have got a position
@@ -177,10 +188,31 @@ class Subscribers(ApplyObserver):
                 self.pubsub.subscribe(client, subscriptions, change.matchers)
                 self._unlogged[client] = None
                 return
+            reserved_bytes = self._reserve_room(client, subscriptions)
             registration = self._by_client.get(client) or self._register(client)
             registration.change = change
-        check_permissions()
-        self._commit(registration, change)
+        try:
+            check_permissions()
+            self._commit(registration, change)
+        finally:
+            with self._lock:
+                self._pending_bytes -= reserved_bytes
+
+    def _reserve_room(self, client: Subscriber, subscriptions: Sequence[Subscription]) -> int:
+        """Add the size of the new subscriptions to ``_pending_bytes``, and return that size.
+
+        Raises TooLargeError if the table has no room for them.
+        """
+        new = {(k, n) for k, n in subscriptions if n not in self.pubsub.list_names(client, k)}
+        added_bytes = sum(map(measure_subscription, new))
+        used_bytes = self._machine.store.subscriptions.size_bytes + self._pending_bytes
+        if new and used_bytes + added_bytes > self.table_bytes_max:
+            raise TooLargeError(
+                f"the subscriptions of all clients may take {self.table_bytes_max} bytes at most: "
+                "end some, or raise maxmemory"
+            )
+        self._pending_bytes += added_bytes
+        return added_bytes
 
     def unsubscribe(
         self, client: Subscriber, kind: SubscriptionKind, names: Sequence[bytes]

@@ -76,6 +76,7 @@ from kvstore.store.state.memory_budget import (
     memory_warnings,
     recent_bytes_max,
     requests_bytes_max,
+    subscriptions_bytes_max,
 )
 from kvstore.store.state.migration import MIGRATION_KEY
 from kvstore.store.state.node_numbers import decode_node_numbers
@@ -343,6 +344,7 @@ class Service:
         self.request_budget.set_limit(requests_bytes_max(limit))
         self.feeds.changes.set_history_limit(recent_bytes_max(limit))
         self.feeds.subscribers.backlog.bytes_max = recent_bytes_max(limit)
+        self.feeds.subscribers.table_bytes_max = subscriptions_bytes_max(limit)
         self.redis_replicas.set_memory_limit(limit)
 
     def _apply_keyspace_events(self) -> None:

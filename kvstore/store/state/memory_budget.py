@@ -53,6 +53,7 @@ _LOG_SHARE: Final = 64
 _REQUESTS_SHARE: Final = 64
 _SAVE_SHARE: Final = 32
 _KEY_ACCESS_SHARE: Final = 8
+_SUBSCRIPTIONS_SHARE: Final = 8
 _COMMAND_SHARE: Final = 8
 _COMMAND_BYTES_MIN: Final = 16 << 20
 # Job queue workers may write some data beyond the limit, so that they can drain a full node. That
@@ -112,6 +113,14 @@ def kept_replies_bytes_max(memory_bytes_max: int) -> int:
     These replies count toward the same memory limit as the keys, and must not crowd them out.
     """
     return _buffer_bytes(memory_bytes_max, _SAVE_SHARE)
+
+
+def subscriptions_bytes_max(memory_bytes_max: int) -> int:
+    """Return the size limit for the pub/sub subscriptions of all nodes.
+
+    They count toward the same memory limit as the keys, and must not crowd them out.
+    """
+    return _buffer_bytes(memory_bytes_max, _SUBSCRIPTIONS_SHARE)
 
 
 def key_access_bytes_max(memory_bytes_max: int) -> int:

@@ -35,6 +35,12 @@ from kvstore.protocol.subscription_kind import Subscription, SubscriptionKind
 from kvstore.store.state.system_keys import SUBSCRIBER, SUBSCRIPTION, SystemKeyspace
 
 _GLOB_SIGNS: Final = b"*?[\\"
+_OVERHEAD_BYTES: Final = 256  # A subscription has a system key, and an item in several dicts.
+
+
+def measure_subscription(subscription: Subscription) -> int:
+    """Return the memory that a subscription takes in the table, roughly."""
+    return len(subscription[1]) + _OVERHEAD_BYTES
 
 
 class SubscriptionTable:
@@ -47,6 +53,7 @@ class SubscriptionTable:
         self.ids_by_owner: dict[bytes, dict[bytes, None]] = {}
         self.resumable_count = 0
         self.wants_events_count = 0
+        self.size_bytes = 0  # of all subscriptions, by ``measure_subscription``
         self._subscriptions: dict[bytes, dict[Subscription, None]] = {}  # by subscriber id
         self._counts: dict[SubscriptionKind, dict[bytes, int]] = {
             kind: {} for kind in SubscriptionKind
@@ -114,6 +121,7 @@ class SubscriptionTable:
             if subscription not in own:
                 continue
             del own[subscription]
+            self.size_bytes -= measure_subscription(subscription)
             self._system.set_keeping_revision(_subscription_key(id_, subscription), b"")
             kind, name = subscription
             self._counts[kind][name] -= 1
@@ -157,6 +165,7 @@ class SubscriptionTable:
         if subscription in own:
             return False
         own[subscription] = None
+        self.size_bytes += measure_subscription(subscription)
         kind, name = subscription
         self._counts[kind][name] = self._counts[kind].get(name, 0) + 1
         if kind is SubscriptionKind.PATTERN and name not in self._matchers:

@@ -1,6 +1,8 @@
 """Glob matching agrees with a simple reference matcher, and its cost is bounded."""
 
 import functools
+from itertools import product
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
@@ -62,20 +64,34 @@ def test_glob_matching_agrees_with_the_redis_algorithm(pattern: bytes, text: byt
     assert glob_match(pattern, text) is reference_glob(pattern, text)
 
 
-def test_glob_with_many_stars_does_not_backtrack_exponentially() -> None:
+@pytest.mark.slow
+def test_glob_with_only_stars_agrees_with_the_redis_algorithm() -> None:
+    patterns = [bytes(each) for n in range(6) for each in product(b"ab*", repeat=n)]
+    texts = [bytes(each) for n in range(6) for each in product(b"ab", repeat=n)]
+
+    for pattern, text in product(patterns, texts):
+        assert glob_match(pattern, text) is reference_glob(pattern, text), (pattern, text)
+
+
+def test_glob_with_only_stars_compiles_no_regex() -> None:
+    with patch("re.compile", side_effect=AssertionError):
+        assert glob_match(b"no:*:regex:*", b"no:1:regex:2")
+
+
+@pytest.mark.parametrize("head", [b"", b"?"])
+def test_glob_with_many_stars_does_not_backtrack_exponentially(head: bytes) -> None:
     """A backtracking matcher would not end this test: 20 stars over 20,000 bytes."""
-    assert not glob_match(b"*a" * 20 + b"*b", b"a" * 20_000)
-    assert glob_match(b"*a" * 20 + b"*b", b"a" * 20_000 + b"b")
+    assert not glob_match(head + b"*a" * 20 + b"*b", b"a" * 20_000)
+    assert glob_match(head + b"*a" * 20 + b"*b", b"a" * 20_000 + b"b")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tail", [b"b", b"b*"])
-def test_glob_with_a_long_near_match_does_not_take_quadratic_time(
-    tail: bytes,
-) -> None:
+@pytest.mark.parametrize("head", [b"*", b"?*"])
+def test_glob_with_a_long_near_match_does_not_take_quadratic_time(head: bytes, tail: bytes) -> None:
     """A quadratic matcher would need over 10^10 steps here, while no other thread can run."""
-    assert not glob_match(b"*" + b"a" * 4000 + tail, b"a" * 2**23)
-    assert glob_match(b"*" + b"a" * 4000 + tail, b"a" * 2**23 + b"b")
+    assert not glob_match(head + b"a" * 4000 + tail, b"a" * 2**23)
+    assert glob_match(head + b"a" * 4000 + tail, b"a" * 2**23 + b"b")
 
 
 @pytest.mark.slow

@@ -117,6 +117,14 @@ def test_removed_subscriber_leaves_no_subscriptions_behind(pubsub: PubSub) -> No
     assert publish(pubsub, b"a", b"x") == 0
 
 
+def test_client_may_have_fewer_patterns_if_they_are_slow_to_compile(pubsub: PubSub) -> None:
+    names = [b"user:%032d:" % number for number in range(1000)]
+    subscribe(pubsub, Listener(), SubscriptionKind.PATTERN, [name + b"*" for name in names])
+
+    with pytest.raises(TooLargeError, match="counts 16 times"):
+        subscribe(pubsub, Listener(), SubscriptionKind.PATTERN, [name + b"?" for name in names])
+
+
 def test_subscribe_is_refused_above_the_size_limit_for_channel_names(
     pubsub: PubSub, monkeypatch: pytest.MonkeyPatch
 ) -> None:

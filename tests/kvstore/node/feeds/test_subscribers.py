@@ -100,6 +100,24 @@ def test_publish_counts_the_subscriptions_of_all_nodes(dial, commit, node):
     assert node.store.revision == revision
 
 
+def test_subscriptions_of_all_clients_leave_most_memory_to_the_keys(dial, node):
+    other = dial("CONFIG SET maxmemory 16mb", "SET key value", is_plain=True)
+    names = [f"{number:04}" * 1000 for number in range(300)]  # over half of the allowed 2 MiB
+    first, second = dial(is_plain=True), dial(is_plain=True)
+    first.send(f"SUBSCRIBE {' '.join(names)}")
+    assert [first.read()[2] for _ in names][-1] == len(names)
+
+    refusal = second.ask(f"SUBSCRIBE {' '.join(names)}")
+
+    assert "the subscriptions of all clients" in str(refusal)
+    assert first.ask(f"SUBSCRIBE {names[0]}")[2] == len(names)
+    assert count_at(other, names[0]) == 1
+    assert first.read()[0] == b"message"
+    first.ask("RESET")
+    assert node.store.subscriptions.size_bytes == 0
+    assert second.ask(f"SUBSCRIBE {' '.join(names)}")[2] == 1
+
+
 @pytest.mark.parametrize("line", ["UNSUBSCRIBE", "UNSUBSCRIBE a", "RESET", "QUIT"])
 def test_subscriber_is_not_counted_once_its_leaving_is_confirmed(dial, node, line):
     dial("SUBSCRIBE a", line, is_plain=True)
