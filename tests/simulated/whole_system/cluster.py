@@ -61,6 +61,7 @@ class Node:
         self.address: Address = machine.address, PORT
         self.host, self.port = self.address
         self.program: Program | None = None
+        self.started_s = 0.0
         self.release = ""
         self._stranger: Program | None = None
         self._earlier_log_lines = 0
@@ -110,7 +111,7 @@ class Node:
 
     def start(self) -> None:
         assert not self.is_running, f"{self} runs already"
-        self.program = self.launch_server(self.machine.name)
+        self.program, self.started_s = self.launch_server(self.machine.name), history.now_s
         self.program.at_exit.append(self._on_exit)
 
     def start_with(self, *argv: str, **environ: str) -> None:

@@ -50,7 +50,7 @@ class Limit(Enum):
 
     # fmt: off
     OWN_NODE = ("a plain client notices when its own node fails",
-        "README.md#its-limits-is-it-ready-for-production")
+        "README.md#limits-is-it-ready-for-production")
     FAILOVER = ("clients wait for an election, or for their move to another node",
         "docs/CLUSTERING.md#what-happens-when-the-primary-dies-or-hangs")
     LATE_FAILOVER = ("after long round trips, or without early failover, an election comes later",

@@ -177,9 +177,15 @@ class Subscribers(Workload):
                     if is_slow and len(text) >= LARGE_BYTES:
                         time.sleep(max(0, min(SLOW_PAUSE_S, self._slow_until_s - history.now_s)))
             except (OSError, redis.RedisError) as error:
-                if subscription.confirmed_s < math.inf:
+                if subscription.confirmed_s < math.inf and self._is_kept(client, since_s):
                     check_close(client, what, error, since_s, Harm.CLOSED_SUBSCRIPTION)
                 time.sleep(0.5)
+
+    def _is_kept(self, client: Client, since_s: float) -> bool:
+        """Whether any node can still have the messages since then. A restart empties its backlog."""
+        nodes = self.site.cluster.data_nodes
+        has_lasted = any(node.is_running and node.started_s < since_s for node in nodes)
+        return has_lasted or not can_move(client)
 
     def _read_bare(self, client: Client) -> Iterator[bytes | None]:
         with client.connect_bare() as connection:
