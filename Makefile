@@ -87,10 +87,9 @@ bench:  ## compare this cluster with etcd and Redis: a session, a rate limit and
 costs:  ## count the instructions, system calls, commits and timer waits of each operation, here and in the last release
 	$(PYTHON) -m benchmarks.costs
 
-RECORDED = compare traffic applications slow_disk exactly_once proxy connections recovery overload growth command_costs collection_costs zones operations full_cache library_defaults
+RECORDED = compare traffic applications slow_disk exactly_once proxy connections overload command_costs collection_costs zones operations library_defaults
 benchmarks:  ## measure all figures of the manual, in over an hour, and write them into the pages
 	for name in $(RECORDED); do $(PYTHON) -m benchmarks.$$name --record || exit; done
-	$(PYTHON) -m benchmarks.redis_clients --record --site
 	$(PYTHON) -m benchmarks.redis_clients --record --only kv-proxy,kvstore.redis,sentinel --fault 'kill -9,SIGSTOP,FAILOVER' --rounds 2
 	$(MAKE) tables
 

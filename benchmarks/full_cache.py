@@ -1,6 +1,6 @@
 """Measures what eviction and expiry cost, beside one Redis with ``appendfsync always``.
 
-    python -m benchmarks.full_cache --record
+    python -m benchmarks.full_cache
     python -m benchmarks.full_cache --only allkeys-lru,expiry --tree . --tree ../before --runs 3
 
 A cache holds about 300,000 keys of 500 bytes. For each policy, 50 connections send ``SET`` of new
@@ -28,7 +28,6 @@ import psutil
 import redis
 
 from benchmarks.harness.report import (
-    add_record_option,
     chosen_names,
     machine_facts,
     print_progress,
@@ -277,12 +276,9 @@ def main() -> None:
     parser.add_argument(
         "--tree", type=source_tree, action="append", help="a checkout to measure; may be repeated"
     )
-    add_record_option(parser)
     args = parser.parse_args()
     if args.runs < 1:
         parser.error("--runs must be positive")
-    if args.record and (args.only or args.tree):
-        parser.error("--record is for the whole table: leave out --only and --tree")
     require_programs("redis-server", "redis-benchmark")
     with scratch_directory() as directory:
         machine = machine_facts(directory)
@@ -292,8 +288,7 @@ def main() -> None:
         for name in chosen_names(parser, args.only, names)
         for run in measure(name, trees, args.runs)
     ]
-    note = f"Medians of {args.runs} runs of version {machine['version']}."
-    report("full_cache", machine, {"runs": runs}, is_recorded=args.record, note=note)
+    report("full_cache", machine, {"runs": runs}, note=f"Medians of {args.runs} runs.")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Measures how the cost of a request grows with connections, values and nodes.
 
     python -m benchmarks.growth --quick
-    python -m benchmarks.growth --record
+    python -m benchmarks.growth
 
 Each of three series changes one field of the usual case. Every point gets a new cluster, which is
 filled and left alone until it is idle. Then redis-benchmark sends SET and GET with random keys.
@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks.harness.report import (
-    add_record_option,
     machine_facts,
     print_progress,
     report,
@@ -65,8 +64,7 @@ def main() -> int:
                 found.append({**point, **measure(point, seconds, directory / str(number))})
             except (LoadError, ManagerError, OSError) as error:
                 print_progress(f"  left out: {error}")
-    note = f"Runs of {seconds:g} s."
-    report("growth", machine, {"points": found}, is_recorded=args.record, note=note)
+    report("growth", machine, {"points": found})
     return 0 if len(found) == len(points) else 1
 
 
@@ -99,7 +97,6 @@ def _parse_args() -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--quick", action="store_true", help="short runs")
-    add_record_option(parser)
     return parser.parse_args()
 
 

@@ -1,6 +1,6 @@
 """Measures loads under which connections to nodes are opened just when a request is urgent.
 
-    python -m benchmarks.recovery --record
+    python -m benchmarks.recovery
     python -m benchmarks.recovery --load site,workers --fault kill --way pool --runs 3
     python -m benchmarks.recovery --load visits --tree . --tree ../before
 
@@ -28,7 +28,6 @@ from typing import Any, Final, NamedTuple
 from benchmarks.harness import recovery_loads
 from benchmarks.harness.recovery_loads import LIBRARY, PROXY_FLAGS, SIGNALS, Run
 from benchmarks.harness.report import (
-    add_record_option,
     chosen_names,
     machine_facts,
     print_progress,
@@ -92,12 +91,9 @@ def parse_arguments() -> argparse.Namespace:
         action="append",
         help="the checkout of the nodes, the proxy and the library; may be repeated",
     )
-    add_record_option(parser)
     args = parser.parse_args()
     if args.runs < 1:
         parser.error("--runs must be positive")
-    if args.record and (args.load or args.fault or args.way or args.tree):
-        parser.error("--record is for the whole table: leave out --load, --fault, --way and --tree")
     for flag, names in choices.items():
         setattr(args, flag, chosen_names(parser, getattr(args, flag), names))
     return args
@@ -112,8 +108,7 @@ def main() -> None:
     runs = [run for name in args.load for run in measure(name, args)]
     if not runs:
         raise SystemExit("none of these loads has such a fault and such a way: see --help")
-    note = f"Medians of {args.runs} runs of version {machine['version']}."
-    report("recovery", machine, {"runs": runs}, is_recorded=args.record, note=note)
+    report("recovery", machine, {"runs": runs})
 
 
 if __name__ == "__main__":

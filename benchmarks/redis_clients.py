@@ -21,7 +21,7 @@ A library that is not installed (see ``harness/libraries.py``) is skipped.
 With ``--site`` the clients are those of ``harness/site_load.py``: hundreds of connections of the
 installed redis-py, with a password, and over TLS with each of two key exchange groups.
 
-    python -m benchmarks.redis_clients --site --record
+    python -m benchmarks.redis_clients --site
     python -m benchmarks.redis_clients --site --only kv-proxy --fault kill,restart --threads 250
     python -m benchmarks.redis_clients --site --only kvstore.redis --tree . --tree ../before
 """
@@ -320,10 +320,6 @@ def measure_site_row(
 def measure_site(args: argparse.Namespace) -> None:
     """Measure the chosen rows of a site's table, and report the results."""
     load, trees = Load(args.processes, args.threads, args.rate), args.tree or [ROOT]
-    if args.record and (load, trees) != (Load(), [ROOT]):
-        sys.exit(
-            "--record is for the manual's site: leave out --tree, --processes, --threads and --rate"
-        )
     if "redis" in args.only:
         require_programs("redis-server")
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -337,7 +333,7 @@ def measure_site(args: argparse.Namespace) -> None:
         )
         if client != "redis" or tree == trees[0]
     ]
-    report("site", machine, {"load": load._asdict(), "runs": rows}, is_recorded=args.record)
+    report("site", machine, {"load": load._asdict(), "runs": rows})
 
 
 # ---- The program ---------------------------------------------------------------------------------
@@ -375,6 +371,8 @@ def parse_arguments() -> argparse.Namespace:
     args = parser.parse_args()
     if not args.site and (args.tree or Load(args.processes, args.threads, args.rate) != usual):
         parser.error("--tree, --processes, --threads and --rate need --site")
+    if args.site and args.record:
+        parser.error("the manual has no table of a site: leave out --record")
     args.only = chosen_names(parser, args.only, SITE_CLIENTS if args.site else KINDS)
     args.fault = chosen_names(parser, args.fault, SITE_FAULTS if args.site else FAULTS)
     return args

@@ -84,7 +84,14 @@ def render_tables() -> dict[str, str]:
         "metrics": _metrics_table(),
         "decisions": _decisions_table(),
         "files": _manifest(),
+        "pages": _pages_table(),
     }
+
+
+def _pages_table() -> str:
+    """Return the table of the manual's index, with links that work from the README."""
+    index = (DOCS / "README.md").read_text(encoding="utf-8")
+    return index[index.index("| ") :].strip().replace("](", "](docs/").replace("docs/../", "")
 
 
 def _settings_table() -> str:

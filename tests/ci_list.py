@@ -1,6 +1,6 @@
 """Lists the long tests that CI runs, grouped by guarantee, and those that run only for a release.
 
-An entry is a folder, module, test or case below ``tests/``. The README states G1 to G10 in full.
+An entry is a folder, module, test or case below ``tests/``. docs/GUARANTEES.md states G1 to G10.
 
 Rule 1: the narrowest entry that names a test decides. An unlisted test runs in CI, and no whole
 folder may be release-only, so a new module can't drop out unnoticed.

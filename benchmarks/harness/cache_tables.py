@@ -46,19 +46,3 @@ def cache_medians(figures: Figures) -> Table:
         cells = (format(median(row[each]), spec) if each in row else "" for each in systems)
         rows.append([load, title, *cells])
     return ["load", "figure", *systems], rows
-
-
-def cache_summary(figures: Figures) -> Table:
-    """Return the manual's table: the rates at the primary, and the times of the cleanups."""
-    values, systems, rows = _group_runs(figures), _systems(figures), []
-    for (load, name), row in values.items():
-        if name == "full_rps" and "secondary" not in load:
-            ratios = values[load, "ratio"]
-            cells = (
-                f"{median(row[each]):,.0f}/s ({median(ratios[each]):.2f}, {min(ratios[each]):.2f})"
-                for each in systems
-            )
-            rows.append([load, *cells])
-        elif name == "took_s":
-            rows.append([load, *(f"{median(row[each]):.1f} s" for each in systems)])
-    return ["", *systems], rows

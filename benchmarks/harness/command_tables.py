@@ -38,10 +38,9 @@ def command_capacity(figures: Figures) -> Table:
 
 
 def cost_ratios_summary(figures: Figures) -> str:
-    """Say for the README how much more processor time than Redis all measured commands take."""
+    """Say how much more processor time than Redis all measured commands take."""
     ratios = [row["kv"] / row["redis"] for row in figures["rows"].values()]
     return (
-        f"A command takes {min(ratios):.0f} to {max(ratios):.0f} times Redis' "
-        "[processor time](docs/BENCHMARKS.md#each-command), and the median is "
-        f"{statistics.median(ratios):.0f} times."
+        f"All measured commands take {min(ratios):.0f} to {max(ratios):.0f} times Redis' processor time, "
+        f"and the median is {statistics.median(ratios):.0f} times."
     )

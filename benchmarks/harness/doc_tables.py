@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from benchmarks.harness.cache_tables import cache_medians, cache_summary
+from benchmarks.harness.cache_tables import cache_medians
 from benchmarks.harness.command_tables import command_capacity, command_costs, cost_ratios_summary
 from benchmarks.harness.latency_tables import round_trips, slow_disk_rates
 from benchmarks.harness.library_tables import (
@@ -111,8 +111,7 @@ def results_table(figures: Figures) -> str:
         lambda run: f"{run['p50_ms']:.2f}",
         MAIN_SYSTEMS,
     )
-    method = f"{figures['note']} {describe_machine(figures)}"
-    return f"{rates}\n\n{times}\n\n{textwrap.fill(method, PAGE_COLUMNS)}"
+    return f"{rates}\n\n{times}\n\n{textwrap.fill(figures['note'], PAGE_COLUMNS)}"
 
 
 def headline_table(figures: Figures) -> str:
@@ -275,21 +274,6 @@ def growth_table(figures: Figures) -> str:
     return markdown_table(heads, rows)
 
 
-def growth_ratios_table(figures: Figures) -> str:
-    """Format each point's rates relative to the usual case."""
-    (usual,) = (point for point in figures["points"] if BASELINE.items() <= point.items())
-    rows = [
-        [
-            f"{name}: {_label(name, point[name])}",
-            *(f"{point[op]['rps'] / usual[op]['rps']:.2g}" for op in ("SET", "GET")),
-        ]
-        for name in BASELINE
-        for point in _series(figures, name)
-        if point[name] != BASELINE[name] and (name, point[name]) != ("connections", 1)
-    ]
-    return markdown_table(["rate, relative to the usual case", "SET", "GET"], rows)
-
-
 # ---- The other tables ----------------------------------------------------------------------------
 
 
@@ -333,7 +317,7 @@ def operation_waits_table(figures: Figures) -> str:
     start = found["start", "kv"]
     text = (
         f"The nodes have {start['keys']:,} keys, and get {start['rate']:,} requests a second. "
-        f"Each figure is from one run of version {figures['machine']['version']}."
+        "Each figure is from one run."
     )
     return f"{table}\n\n{textwrap.fill(text, PAGE_COLUMNS)}"
 
@@ -418,11 +402,11 @@ TYPICAL_COMMANDS: Final = (
 
 
 def typical_costs_table(figures: Figures) -> str:
-    """Format the typical commands, and the best and the worst, whose ratios the README states."""
+    """Format the typical commands, the best and the worst, and the range of all."""
     rows = figures["rows"]
     best, *_, worst = sorted(rows, key=lambda title: rows[title]["kv"] / rows[title]["redis"])
     shown = {title: row for title, row in rows.items() if title in (*TYPICAL_COMMANDS, best, worst)}
-    return command_costs_table({"rows": shown})
+    return f"{command_costs_table({'rows': shown})}\n\n{cost_ratios_summary(figures)}"
 
 
 def command_capacity_table(figures: Figures) -> str:
@@ -442,9 +426,9 @@ def slow_disk_table(figures: Figures) -> str:
 
 
 def slow_disk_page_table(figures: Figures) -> str:
-    """Format the README's jobs, without their ratios on a fast disk, which the README has."""
+    """Format the main jobs, without their ratios on a fast disk, which another table has."""
     heads, rows = slow_disk_rates(figures)
-    jobs = {job for _, job in README_JOBS}
+    jobs = {job for _, job in MAIN_JOBS}
     return markdown_table(heads[:-1], [row[:-1] for row in rows if row[0] in jobs])
 
 
@@ -517,6 +501,7 @@ FAULTS: Final = {
     "SIGTERM": "is stopped",
     "restart": "restarts with all others",
 }
+UNPLANNED_FAULTS: Final = ("kill -9", "SIGSTOP")
 FAILOVER_HEADS: Final = ("the primary", "", "longest wait", "errors", "writes lost", "duplicates")
 
 
@@ -548,48 +533,20 @@ SITE_FAULTS: Final = {
 }
 
 
-def site_table(figures: Figures, *, has_moves: bool = True) -> str:
+def site_table(figures: Figures) -> str:
     """Format what a site sees of each fault. A cell has a figure for each TLS group."""
     by_row: dict[tuple[str, str], list[list[str]]] = {}
     for run in figures["runs"]:
         client = SITE_CLIENTS[run["client"]] + (f" ({run['tree']})" if run["tree"] else "")
         cells = [_format_duration(max(_waits_s([run]))), *(f"{n:,}" for n in _counts([run]))]
-        if has_moves:
-            cells.append(" ".join(map(str, run["moves"])))
+        cells.append(" ".join(map(str, run["moves"])))
         by_row.setdefault((run["fault"], client), []).append(cells)
     rows, titles = [], dict(SITE_FAULTS)
     for (fault, client), groups in by_row.items():
         rows.append([titles.pop(fault, ""), client, *map(" / ".join, zip(*groups, strict=True))])
-    heads = [*FAILOVER_HEADS, "moves of each proxy"] if has_moves else [*FAILOVER_HEADS]
+    heads = [*FAILOVER_HEADS, "moves of each proxy"]
     heads[1] = " / ".join(dict.fromkeys(run["tls_group"] for run in figures["runs"]))
     return markdown_table(heads, rows, text_columns=2)
-
-
-def site_summary(figures: Figures) -> str:
-    """Say what the site's load was, and format its table."""
-    processes, threads, rate = (figures["load"][name] for name in ("processes", "threads", "rate"))
-    text = (
-        f"A small site increments counters at the primary, over TLS and with a password. It has {processes} "
-        f"processes with {threads} threads each, so {processes * threads} connections, and sends {rate} "
-        f"requests a second in all. Each figure is from one run of version {figures['machine']['version']}."
-    )
-    return f"{textwrap.fill(text, PAGE_COLUMNS)}\n\n{site_table(figures, has_moves=False)}"
-
-
-def site_headline(figures: Figures) -> str:
-    """Say for the README the worst that the site saw of a kill or a hang, with any TLS group."""
-
-    def worst(client: str) -> str:
-        runs = [r for r in figures["runs"] if r["client"] == client and r["fault"] != "restart"]
-        wait_s = max(max(run["waits_s"].values()) for run in runs)
-        return f"{_format_duration(wait_s)}, with {max(run['errors'] for run in runs):,} errors"
-
-    connections = figures["load"]["processes"] * figures["load"]["threads"]
-    return (
-        f"For [a site with TLS](docs/BENCHMARKS.md#a-site) and {connections} connections, the longest "
-        f"wait in a kill or a hang was {worst('kv-proxy')}, behind `kv-proxy`.\n"
-        f"For Redis with Sentinel it was {worst('redis')}."
-    )
 
 
 # ---- kv-proxy ------------------------------------------------------------------------------------
@@ -609,12 +566,6 @@ def library_cures_summary(figures: Figures) -> str:
     text = f"These libraries need no setting: {names}." if safe else ""
     table = markdown_table(DEFAULTS_HEADS, others, len(DEFAULTS_HEADS))
     return f"{table}\n\n{textwrap.fill(text, PAGE_COLUMNS)}".rstrip()
-
-
-def describe_library_defaults(figures: Figures) -> str:
-    """Format the manual's table of the libraries, with its method and version."""
-    method = f"{figures['note']} They are of version {figures['machine']['version']}."
-    return f"{library_cures_summary(figures)}\n\n{textwrap.fill(method, PAGE_COLUMNS)}"
 
 
 def library_faults_table(figures: Figures) -> str:
@@ -668,7 +619,7 @@ def connections_summary(figures: Figures, *, has_idle: bool = True) -> str:
         heads, rows = heads[:-2], [row[:-2] for row in rows]
     load = (
         f"{figures['connections']:,} connections send {figures['rate']} requests a second in all, and "
-        f"the primary fails. Each figure is from one run of version {figures['machine']['version']}."
+        f"the primary fails. Each figure is from one run."
     )
     rates = figures["visit_rates"]
     visits = (
@@ -701,10 +652,10 @@ RECOVERY_FIGURES: Final = {
 RECOVERY_MISTAKES: Final = ("errors", "lost", "twice")
 
 
-def recovery_table(figures: Figures, shown: Iterable[str] = RECOVERY_FIGURES) -> str:
-    """Format the medians of the figures ``shown``, with a column for each way and tree."""
+def recovery_table(figures: Figures) -> str:
+    """Format the median of each figure, with a column for each way and tree."""
     values: dict[tuple[str, str], dict[str, list[float]]] = {}
-    for run, name in itertools.product(figures["runs"], shown):
+    for run, name in itertools.product(figures["runs"], RECOVERY_FIGURES):
         if name in run["figures"]:
             load = ", ".join(filter(None, (run["load"], run["event"])))
             way = RECOVERY_WAYS[run["way"]] + (f" ({run['tree']})" if run["tree"] else "")
@@ -721,41 +672,6 @@ def recovery_table(figures: Figures, shown: Iterable[str] = RECOVERY_FIGURES) ->
                 cells[way] += f" ({found[way] / without:.2f} times)"
         rows.append([load, title, *(cells.get(way, "") for way in ways)])
     return markdown_table(["load", "figure", *ways], rows, text_columns=2)
-
-
-def recovery_summary(figures: Figures) -> str:
-    """Format the main figure of each load, and say what went wrong in all runs together."""
-    if not figures["runs"]:
-        return "No run is recorded."
-    errors, lost, twice = (
-        sum(run["figures"].get(name, 0) for run in figures["runs"]) for name in RECOVERY_MISTAKES
-    )
-    table = recovery_table(figures, ("wait_s", "processor_ms", "cold_rps", "warm_rps"))
-    mistakes = f"In all, {errors:,} calls failed, {lost:,} writes were lost, and {twice:,} were duplicated."
-    return f"{table}\n\n{figures['note']} {mistakes}"
-
-
-def size_summary(connections: Figures, large_data: Figures) -> str:
-    """Say for the README what holds with the most connections, and with the largest data."""
-    runs = {run["title"]: run for run in connections["runs"]}
-    pooled, with_tls, unpooled, redis = (
-        _format_duration(max(runs[title][fault]["wait_s"] for fault in ("kill", "hang")))
-        for title in (
-            "`kv-proxy --pool`",
-            "the same with TLS and a password",
-            "`kv-proxy`",
-            "Redis with Sentinel",
-        )
-    )
-    ours = {row["operation"]: row for row in large_data["rows"] if row["system"] == "kv"}
-    return (
-        f"- With [{connections['connections']:,} connections](docs/BENCHMARKS.md#many-connections), the "
-        f"longest wait in a failover was {pooled} behind `kv-proxy --pool` ({with_tls} with TLS), "
-        f"{unpooled} without the pool, and {redis} for Redis with Sentinel.\n"
-        f"- The largest data measured is [{ours['start']['keys']:,} keys]"
-        f"(docs/MACHINES.md#how-much-data-can-it-hold), in {ours['start']['memory_mib'] / 1024:.1f} GiB "
-        f"of memory on each node. A new node copied them in {ours['full-sync']['took_s'] / 60:.0f} minutes."
-    )
 
 
 # ---- Single features -----------------------------------------------------------------------------
@@ -872,11 +788,11 @@ def _time_cell(seconds: Mapping[str, Sequence[float | None]], system: str) -> st
 def application_ratios_table(figures: Figures) -> str:
     """Format the time relative to Redis of each application's best and worst job at any node.
 
-    The jobs that the README shows are left out.
+    The jobs of ``job_rates_table`` are left out.
     """
     ratios: dict[str, dict[str, list[float]]] = {}
     for run in figures["runs"]:
-        if (run["application"], run["job"].partition(": ")[2]) in README_JOBS:
+        if (run["application"], run["job"].partition(": ")[2]) in MAIN_JOBS:
             continue
         redis_s, *nodes_s = (
             statistics.median(run["seconds"][name]) for name in ("redis", "primary", "secondary")
@@ -890,8 +806,8 @@ def application_ratios_table(figures: Figures) -> str:
     return markdown_table(["time, relative to Redis", "at the primary", "at a secondary"], rows)
 
 
-# The README's rows, by application and job. The first number in a job's name counts its jobs.
-README_JOBS: Final = {
+# The rows of ``job_rates_table``, by application and job. The first number in a job's name counts its jobs.
+MAIN_JOBS: Final = {
     ("BullMQ", "a worker does 200 jobs, 1 at once"): "BullMQ (Node), one at a time",
     ("BullMQ", "a worker does 1,100 jobs, 50 at once"): "BullMQ, 50 at once",
     ("Sidekiq", "a worker does 1,100 jobs, 10 at once"): "Sidekiq (Ruby), 10 at once",
@@ -900,30 +816,46 @@ README_JOBS: Final = {
 
 
 def job_rates_table(figures: Figures) -> str:
-    """Format the README's jobs a second, each from the median time of its runs."""
+    """Format the main jobs' rates, each from the median time of its runs."""
     seconds = {
         (run["application"], run["job"].partition(": ")[2]): run["seconds"]
         for run in figures["runs"]
     }
     rows = []
-    for (application, job), title in README_JOBS.items():
+    for (application, job), title in MAIN_JOBS.items():
         count = int(re.findall(r"\d+", job.replace(",", ""))[0])
         times_s = (seconds[application, job][system] for system in ("redis", "primary"))
         rows.append([title, *(f"{count / statistics.median(each):,.0f}" for each in times_s)])
     return markdown_table(["jobs a second", "Redis, syncing each write", "KV Store"], rows)
 
 
-def commands_summary(compare: Figures, costs: Figures) -> str:
-    """Say for the README how much faster Redis is at everyday work, and what commands cost."""
+def headline_summary(compare: Figures, failovers: Figures, large_data: Figures) -> str:
+    """Say for the README how much faster Redis can be, what a failover costs, and how much fits."""
     medians = _medians(compare)
     names = [name for name, system in medians if system == "redis-everysec"]
     ratios = [medians[name, "redis-everysec"]["rps"] / medians[name, "kv"]["rps"] for name in names]
     bound = ", or more" if any(medians[name, "redis-everysec"]["sign"] for name in names) else ""
-    text = (
+
+    def worst(client: str) -> str:
+        programs = [
+            program
+            for fault in UNPLANNED_FAULTS
+            for program in _matching_clients(failovers, fault=fault, **COMPARED[client])
+        ]
+        errors, lost, _ = _counts(programs)
+        wait = _format_duration(max(_waits_s(programs)))
+        return f"{wait} at most, with {errors:,} errors and {lost:,} lost writes"
+
+    start = next(r for r in large_data["rows"] if (r["operation"], r["system"]) == ("start", "kv"))
+    items = (
         f"From one connection to pipelines, a Redis that syncs only once a second was {min(ratios):.0f} to "
-        f"{max(ratios):.0f} times as fast as KV Store{bound}. {cost_ratios_summary(costs)}"
+        f"{max(ratios):.0f} times as fast{bound}. [Job queues](docs/BENCHMARKS.md#job-queues) are slower too.",
+        "When the primary [was killed or hung](docs/BENCHMARKS.md#failovers), clients of `kv-proxy` waited "
+        f"{worst('KV Store, `kv-proxy`')}. Those of Redis with Sentinel waited {worst('Redis with Sentinel')}.",
+        f"The largest data measured is [{start['keys']:,} keys](docs/MACHINES.md#how-much-data-can-it-hold), "
+        f"in {start['memory_mib'] / 1024:.1f} GiB of memory on each node.",
     )
-    return textwrap.fill(text, PAGE_COLUMNS, break_on_hyphens=False)
+    return "\n".join(f"- {item}" for item in items)
 
 
 # ---- Costs ---------------------------------------------------------------------------------------
@@ -1044,20 +976,18 @@ def load_results(name: str) -> Figures:
     return figures
 
 
-# The tables that name no version of their own, by marker: their results, and their format.
+# The tables that are followed by their run's note, by marker: their results, and their format.
 PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "traffic": ("traffic", traffic_ratios_table),
     "applications": ("applications", application_ratios_table),
     "exactly_once": ("exactly_once", exactly_once_summary),
     "overload": ("overload", overload_table),
-    "growth": ("growth", growth_ratios_table),
     "collection_costs": ("collection_costs", collection_costs_tables),
     "command_costs": ("command_costs", typical_costs_table),
     "zones": ("zones", zones_table),
     "slow_disk": ("slow_disk", slow_disk_page_table),
     "proxy": ("proxy", proxy_ratios_table),
-    # The README has the table of this run, so the manual shows only its method.
-    "failures_method": ("redis_clients", lambda _: ""),
+    "library_defaults": ("library_defaults", library_cures_summary),
 }
 
 
@@ -1069,37 +999,31 @@ def describe_machine(figures: Figures) -> str:
     )
 
 
-def describe_usual_version(figures: Figures) -> str:
+def describe_version(figures: Figures) -> str:
     text = (
-        f"Unless a table names another version, it is of KV Store {figures['machine']['version']}. "
-        f"{describe_machine(figures)} Other versions may have run on other machines."
+        f"All figures are of KV Store {figures['machine']['version']}, on one machine. "
+        f"{describe_machine(figures)}"
     )
     return textwrap.fill(text, PAGE_COLUMNS)
 
 
 def render_tables() -> dict[str, str]:
     """Return the text of each table, by the name of its marker in the pages."""
-    compare, costs = load_results("compare"), load_results("command_costs")
-    cache = load_results("full_cache")
+    compare = load_results("compare")
+    failovers = load_results("redis_clients")
+    failovers_method = textwrap.fill(failovers["note"], PAGE_COLUMNS)
+    large_data = load_results("large_data")
     found = {
         "compare": results_table(compare),
-        "speed": f"{headline_table(compare)}\n\n{commands_summary(compare, costs)}",
+        "speed": f"{headline_table(compare)}\n\n{headline_summary(compare, failovers, large_data)}",
         "jobs": job_rates_table(load_results("applications")),
-        "failures": failovers_table(
-            load_results("redis_clients"), COMPARED, ("kill -9", "SIGSTOP")
-        ),
-        "site_headline": site_headline(load_results("site")),
+        "failures": f"{failovers_table(failovers, COMPARED, UNPLANNED_FAULTS)}\n\n{failovers_method}",
         "other_nodes": ratios_table(compare),
-        "largest_data": largest_data_table(load_results("large_data")),
-        "memory": memory_summary(load_results("large_data")),
+        "largest_data": largest_data_table(large_data),
+        "memory": memory_summary(large_data),
         "connections": connections_summary(load_results("connections"), has_idle=False),
-        "site": site_summary(load_results("site")),
-        "recovery": recovery_summary(load_results("recovery")),
         "operations": operation_waits_table(load_results("operations")),
-        "full_cache": f"{markdown_table(*cache_summary(cache))}\n\n{cache['note']}",
-        "size": size_summary(load_results("connections"), load_results("large_data")),
-        "library_defaults": describe_library_defaults(load_results("library_defaults")),
-        "machine": describe_usual_version(costs),
+        "machine": describe_version(compare),
     }
     for marker, (name, table) in PAGE_TABLES.items():
         figures = load_results(name)

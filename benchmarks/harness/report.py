@@ -132,7 +132,7 @@ def report(
     machine: Mapping[str, str | float | None],
     figures: Mapping[str, object],
     *,
-    is_recorded: bool,
+    is_recorded: bool = False,
     note: str = "",
 ) -> None:
     """Print the table of these figures, and record them if ``is_recorded``."""

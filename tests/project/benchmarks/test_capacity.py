@@ -114,7 +114,7 @@ def test_benchmark_table_omits_operations_that_were_not_measured() -> None:
 def test_benchmark_summary_states_the_slowdown_relative_to_redis() -> None:
     summary = cost_ratios_summary(costs(100))
 
-    assert "takes 2 to 45 times" in summary
+    assert "take 2 to 45 times" in summary
     assert "the median is 8 times" in summary
 
 

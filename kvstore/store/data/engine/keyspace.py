@@ -10,7 +10,7 @@ within a transaction or script. Each key whose value or expiry it writes gets th
 Two kinds of change keep the key's version: PFDEBUG, and changes to a stream that add or remove no
 entry.
 
-Rule 2: an expired key never comes back (guarantee G5 in the README). While a log entry is applied,
+Rule 2: an expired key never comes back (guarantee G5 in the manual). While a log entry is applied,
 the time is the entry's timestamp, which is the same on every node and never goes back. An expired
 key is deleted as soon as a command in the log meets it.
 
