@@ -302,7 +302,15 @@ class Subscribers(ApplyObserver):
                 change.done.set()
 
     def _give_up(self, registration: _Registration, change: _Change) -> None:
-        """End a change that was not committed in time. An UNSUBSCRIBE succeeds all the same."""
+        """End a change that a full disk has refused, or that was not committed in time.
+
+        An UNSUBSCRIBE succeeds on a full disk. After a timeout, this node may lack messages that
+        were published before it, so a confirmation would break rule 2.
+        """
+        is_timeout = not change.done.is_set()
+        if change.action is Action.REMOVE and is_timeout:
+            self._close(registration, "it may have missed messages", lingers=True)
+            return
         client, registration.change = registration.client, None
         if change.action is Action.REMOVE:
             # The client's count includes messages that a replay would now leave out.

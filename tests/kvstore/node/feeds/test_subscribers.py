@@ -199,19 +199,33 @@ def test_subscriber_that_may_miss_messages_is_closed(dial, commit, node, cause):
     eventually(lambda: not node.store.subscriptions.rows, "the removal of its rows")
 
 
-def test_without_a_majority_only_subscribe_fails(dial, node, clock, monkeypatch):
+def test_without_a_majority_only_sentinels_channels_can_be_subscribed(
+    server, dial, node, clock, monkeypatch
+):
     subscriber = dial("SUBSCRIBE a", "SUBSCRIBE b", is_plain=True)
     with monkeypatch.context() as outage:
         outage.setattr(subscribers, "COMMIT_WAIT_S", 0)
         outage.setattr(node, "refusals", 99)
 
         assert "needs a majority" in subscriber.ask("SUBSCRIBE c")
-        assert subscriber.ask("UNSUBSCRIBE a") == [b"unsubscribe", b"a", 1]
         assert dial(is_plain=True).ask("SUBSCRIBE +switch-master")[0] == b"subscribe"
 
     publisher = dial(is_plain=True)
-    eventually(lambda: clock.advance(0.1) or count_at(publisher) == 0, "the commit")
-    assert [count_at(publisher, each) for each in "bc"] == [1, 0]
+    eventually(
+        lambda: clock.advance(0.1) or server.service.feeds.subscribers.proposals.is_empty,
+        "the commit",
+    )
+    assert [count_at(publisher, each) for each in "abc"] == [1, 1, 0]
+
+
+def test_unsubscribe_closes_the_connection_if_messages_may_be_missing(dial, node, monkeypatch):
+    subscriber = dial("SUBSCRIBE a", "SUBSCRIBE b", is_plain=True)
+    monkeypatch.setattr(subscribers, "COMMIT_WAIT_S", 0)
+    monkeypatch.setattr(node, "refusals", 99)
+
+    subscriber.send("UNSUBSCRIBE a")
+
+    assert is_closed(subscriber)
 
 
 def test_subscribe_reports_a_full_disk_at_once(dial, node, monkeypatch):
