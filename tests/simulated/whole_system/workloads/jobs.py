@@ -30,6 +30,8 @@ from tests.simulated.whole_system.workloads.base import (
 WORKER_ROUTES = Route.NODE, Route.NODE, Route.PROXY, Route.PROXY, Route.LIBRARY
 # The warning of a proxy or a library that gives up waiting for a pop's confirmation.
 UNCONFIRMED = "handed out a popped element that no node has confirmed"
+# The warning of a proxy that can't put back a job, because its worker's password was removed.
+LOCKED_OUT = "the element of an abandoned blocking pop may be lost reply=b'-WRONGPASS"
 
 
 class Jobs(Workload):
@@ -46,6 +48,7 @@ class Jobs(Workload):
         self._workers: dict[str, Client] = {}
         # For each pop that a restore interrupted: the worker's queue, and the time of the restore.
         self._restored_pops: list[tuple[str, float]] = []
+        self._used_warnings_s: set[float] = set()  # See ``_excuse_by_old_password``.
         for number in range(self.rng.randint(*self.WORKER_COUNTS)):
             queue = f"{self.name}:{number}"
             self._workers[queue] = self.spawn(partial(self._work, queue), self.ROUTES, listens=True)
@@ -212,6 +215,18 @@ class Jobs(Workload):
                 return True
         return False
 
+    def _excuse_by_old_password(self, job: bytes, sent_s: float) -> bool:
+        """Return whether a worker that left with a removed password may have taken the job.
+
+        Each warning of a proxy can explain only one lost job (docs/QUEUES.md).
+        """
+        if self._list_takers(job) is not self._leavers or len(self.site.users.admin_logins) == 1:
+            return False
+        warned_s = {each.time_s for each in history.events if each.text.startswith(LOCKED_OUT)}
+        if unused_s := [each for each in warned_s - self._used_warnings_s if each > sent_s]:
+            self._used_warnings_s.add(min(unused_s))
+        return bool(unused_s)
+
     def _list_lost(self) -> list[bytes]:
         """Return the accepted jobs that no worker has received and no queue holds."""
         read = "ZRANGE" if self._command == "BZPOPMIN" else "LRANGE"
@@ -228,7 +243,8 @@ class Jobs(Workload):
         lost = self._list_lost()
         for job, (sent_s, outcome) in self._sent.items():
             takers, name = self._takers[job], f"the job {job.decode()}, sent at {sent_s:.3f} s,"
-            if job in lost and not self._excuse_by_restore(job, sent_s):
+            excuses = self._excuse_by_restore, self._excuse_by_old_password
+            if job in lost and not any(excuse(job, sent_s) for excuse in excuses):
                 history.fail(
                     "durability", f"{name} reached no worker of {self._command}", sent_s + 1
                 )
