@@ -169,7 +169,7 @@ class _AuthFailures:
 class AuthThrottle:
     """Throttles password guessing, separately for each pair of user and client address.
 
-    After AUTH_FAILURES_FREE wrong passwords, only one password is checked every
+    After AUTH_FAILURES_FREE different wrong passwords, only one password is checked every
     AUTH_THROTTLE_INTERVAL_S. A correct password waits too. Otherwise any delay would tell an
     attacker that the guess is wrong.
 
@@ -188,7 +188,7 @@ class AuthThrottle:
     def delays(self, source: tuple[str, str], attempt_hash: str) -> bool:
         """Whether this attempt is throttled."""
         failures = self._failures.get(source)
-        if failures is None or failures.count < AUTH_FAILURES_FREE:
+        if failures is None or len(failures.last) < AUTH_FAILURES_FREE:
             return False
         return attempt_hash not in failures.last
 

@@ -882,6 +882,14 @@ def test_repeated_password_guesses_are_rate_limited() -> None:
     assert guesses.reserve_attempt(whose, "right") == 0
 
 
+def test_retries_of_an_old_password_do_not_delay_the_new_one() -> None:
+    throttle, source = AuthThrottle(Clock(lambda: 100.0)), ("10.0.0.1", "ann")
+    for _ in range(AUTH_FAILURES_FREE + 20):
+        throttle.record_failure(source, "old")
+
+    assert [throttle.reserve_attempt(source, "new") for _ in range(10)] == [0] * 10
+
+
 def test_login_as_another_user_does_not_reset_the_password_rate_limit(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
