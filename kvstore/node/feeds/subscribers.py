@@ -52,6 +52,7 @@ from kvstore.protocol.subscriber_command import (
     SubscriberRow,
 )
 from kvstore.protocol.subscription_kind import Subscription, SubscriptionKind
+from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
 from kvstore.store.data.engine.execution_context import PublishedMessage, PubSubEvent
 from kvstore.store.state.local.apply_observers import AppliedChanges, ApplyObserver
 from kvstore.store.state.subscriptions import measure_subscription
@@ -269,8 +270,10 @@ class Subscribers(ApplyObserver):
         with self._lock:
             if registration.change is change:
                 self._submit(registration)
+        # The timeout of an UNSUBSCRIBE closes its connection, so it must outlast any failover.
+        wait_s = FAILOVER_TIMEOUT_S if change.action is Action.REMOVE else COMMIT_WAIT_S
         clock = self._node.clock
-        clock.wait_until(clock.now_s() + COMMIT_WAIT_S, change.done.wait)
+        clock.wait_until(clock.now_s() + wait_s, change.done.wait)
         with self._lock:
             if registration.change is change:
                 self._give_up(registration, change)

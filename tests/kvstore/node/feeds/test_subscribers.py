@@ -220,7 +220,7 @@ def test_without_a_majority_only_sentinels_channels_can_be_subscribed(
 
 def test_unsubscribe_closes_the_connection_if_messages_may_be_missing(dial, node, monkeypatch):
     subscriber = dial("SUBSCRIBE a", "SUBSCRIBE b", is_plain=True)
-    monkeypatch.setattr(subscribers, "COMMIT_WAIT_S", 0)
+    monkeypatch.setattr(subscribers, "FAILOVER_TIMEOUT_S", 0)
     monkeypatch.setattr(node, "refusals", 99)
 
     subscriber.send("UNSUBSCRIBE a")
