@@ -41,6 +41,15 @@ def find_serial_order(
 
     A time to live may be too short or too long by ``clock_error_s``.
     """
+    # Each request of unknown outcome doubles the search, so first suppose that none took effect.
+    answered = [each for each in requests if each.is_answered]
+    verdict = _search(answered, clock_error_s, states_max)
+    if verdict.finding is Finding.SERIAL or len(answered) == len(requests):
+        return verdict
+    return _search(requests, clock_error_s, states_max)
+
+
+def _search(requests: Sequence[Request], clock_error_s: float, states_max: int) -> Verdict:
     answered = {number for number, each in enumerate(requests) if each.is_answered}
     longest = _Prefix(Model(clock_error_s), frozenset(range(len(requests))))
     stack, seen = [longest], set()

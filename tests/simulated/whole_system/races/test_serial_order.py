@@ -113,6 +113,14 @@ def test_failover_excuses_a_failed_exec_but_not_a_wrong_commit() -> None:
     assert find_serial_order(committed).finding is Finding.NOT_SERIAL
 
 
+def test_lost_pipeline_does_not_exhaust_the_search() -> None:
+    lost = [("B", 2, NEVER, "INCR n", None)] * 20
+    rows = [("A", 0, 1, "SET k a", "OK"), ("A", 1, 2, "PEXPIRE k 1", 1)]
+    rows += [("C", 2, 9, "GET k", None), ("C", 9, 10, "GET n", None)]
+
+    assert find_serial_order(build(*rows, *lost), states_max=100).finding is Finding.SERIAL
+
+
 def test_search_that_gives_up_is_no_pass() -> None:
     requests = build(*(("A", n, n + 1, "INCR n", n + 1) for n in range(5)))
 
