@@ -141,9 +141,11 @@ class Subscribers(Workload):
         size_bytes = 5 * setup.buffer_bytes + (256 << 10)
 
         def may_outrun_backlog(other: Client) -> bool:
-            limits = {each.limit for each in trouble.list_excuses(burst.began_s, burst.ended_s)}
+            # A slow subscriber may have to move long after the burst, while it still reads that.
+            limits = {each.limit for each in trouble.list_excuses(burst.began_s)}
+            has_moved = bool(limits & {Limit.MOVE, Limit.FAILOVER})
             # All channels share one backlog, so the burst also hits other workloads' subscribers.
-            return Limit.MOVE in limits and other is not client and can_move(other)
+            return has_moved and other is not client and can_move(other)
 
         is_too_much = 0 < BACKLOG_SHARE * setup.memory_bytes_max < size_bytes
         harms = Harm.CLOSED_SUBSCRIPTION if is_too_much else Harm.NONE
