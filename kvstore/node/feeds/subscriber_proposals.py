@@ -11,6 +11,7 @@ Rule 3: a subscriber has at most one command in the queue, which bounds the queu
 On the primary, this module also drops the subscribers of processes that are gone. Any thread.
 """
 
+import math
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
@@ -29,7 +30,7 @@ from raft.requests.pending import PendingRequest
 
 PROPOSED_COMMANDS_MAX: Final = 1000
 # After its connection has ended, a resumable subscriber stays in the table for this long, so that
-# it can continue at another node. PUBLISH counts it meanwhile.
+# it can continue at another node. PUBLISH counts it meanwhile. A failover prolongs this.
 LINGER_S: Final = 5.0
 
 Propose = Callable[[Sequence[Write], Callable[[PendingRequest], None]], None]
@@ -58,10 +59,10 @@ class SubscriberProposals:
         self._queue: dict[tuple[bytes, int], SubscriberCommand] = {}
         self._is_busy = False  # A proposal is scheduled or in flight.
         self._lingering: deque[tuple[float, bytes, int]] = deque()  # (since, id, attempt)
-        # Only ``cron`` uses these two. When this node last lacked a primary, and since when it has
-        # known each owner to be gone, as the primary.
-        self._leaderless_s = 0.0
-        self._gone_since_s: dict[bytes, float] = {}
+        # Only ``cron`` uses the next three fields.
+        self._term = node.term
+        self._failover_s = -math.inf  # when this node last lacked a primary, or saw a new term
+        self._gone_since_s: dict[bytes, float] = {}  # by owner, as the primary knows it
 
     @property
     def is_empty(self) -> bool:
@@ -131,11 +132,11 @@ class SubscriberProposals:
     def cron(self) -> None:
         """Drop the subscribers whose time is up, and repeat a proposal that has failed."""
         now_s = self._node.clock.now_s()
-        if not self._node.has_leader:
-            self._leaderless_s = now_s  # No subscriber can resume now, so the wait begins anew.
-        while (
-            self._lingering and max(self._lingering[0][0], self._leaderless_s) + LINGER_S <= now_s
-        ):
+        if not self._node.has_leader or self._term != self._node.term:
+            self._term, self._failover_s = self._node.term, now_s
+        # No subscriber can resume until the new primary serves, which may wait for a lease to end.
+        is_settled = self._failover_s + FAILOVER_TIMEOUT_S <= now_s
+        while is_settled and self._lingering and self._lingering[0][0] + LINGER_S <= now_s:
             _, id_, attempt = self._lingering.popleft()
             self.drop(id_, attempt)
         self._drop_subscribers_of_gone_owners(now_s)

@@ -57,7 +57,7 @@ from kvstore.store.data.engine.execution_context import PublishedMessage, PubSub
 from kvstore.store.state.local.apply_observers import AppliedChanges, ApplyObserver
 from kvstore.store.state.subscriptions import measure_subscription
 from kvstore.version import LOGGED_MESSAGES_LEVEL
-from raft.core.errors import NoSpaceError
+from raft.core.errors import NoSpaceError, RaftError
 from raft.node import RaftNode
 
 COMMIT_WAIT_S: Final = 5.0  # how long a client waits for the commit of its change
@@ -274,11 +274,22 @@ class Subscribers(ApplyObserver):
         wait_s = FAILOVER_TIMEOUT_S if change.action is Action.REMOVE else COMMIT_WAIT_S
         clock = self._node.clock
         clock.wait_until(clock.now_s() + wait_s, change.done.wait)
+        # An UNSUBSCRIBE succeeds on a full disk, once this node has all earlier messages.
+        is_refused = change.done.is_set() and registration.change is change
+        has_caught_up = is_refused and change.action is Action.REMOVE and self._catch_up()
         with self._lock:
             if registration.change is change:
-                self._give_up(registration, change)
+                self._give_up(registration, change, has_caught_up=has_caught_up)
         if change.error is not None:
             raise change.error
+
+    def _catch_up(self) -> bool:
+        """Wait until this node has applied all that is committed. Return whether it has."""
+        try:
+            self._node.read_barrier(forward_to_leader=True)
+        except RaftError:
+            return False
+        return True
 
     def _submit(self, registration: _Registration) -> None:
         """Queue the command that makes the table agree with the client and its change."""
@@ -304,14 +315,15 @@ class Subscribers(ApplyObserver):
             if (change := registration.change) is not None:
                 change.done.set()
 
-    def _give_up(self, registration: _Registration, change: _Change) -> None:
+    def _give_up(
+        self, registration: _Registration, change: _Change, *, has_caught_up: bool
+    ) -> None:
         """End a change that a full disk has refused, or that was not committed in time.
 
-        An UNSUBSCRIBE succeeds on a full disk. After a timeout, this node may lack messages that
-        were published before it, so a confirmation would break rule 2.
+        Unless this node has caught up, it may lack messages that were published before an
+        UNSUBSCRIBE, so a confirmation would break rule 2.
         """
-        is_timeout = not change.done.is_set()
-        if change.action is Action.REMOVE and is_timeout:
+        if change.action is Action.REMOVE and not has_caught_up:
             self._close(registration, "it may have missed messages", lingers=True)
             return
         client, registration.change = registration.client, None

@@ -18,7 +18,7 @@ from kvstore.node.peers.stopping_nodes import StoppingNodes
 from kvstore.protocol.subscription_kind import SubscriptionKind
 from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
 from kvstore.store.state.entry_payload import encode_payload
-from raft.core.errors import NoSpaceError
+from raft.core.errors import NoLeaderError, NoSpaceError
 from raft.internal import InternalApi
 from tests.kvstore.proxy.application import Application
 from tests.support.in_process.prompt_node import PromptNode, serving
@@ -228,6 +228,22 @@ def test_unsubscribe_closes_the_connection_if_messages_may_be_missing(dial, node
     assert is_closed(subscriber)
 
 
+def test_unsubscribe_on_a_full_disk_is_confirmed_only_after_all_earlier_messages(
+    dial, commit, node, monkeypatch
+):
+    subscriber = dial("SUBSCRIBE a", "SUBSCRIBE b", is_plain=True)
+    monkeypatch.setattr(node, "propose_later", Mock(side_effect=NoSpaceError("the disk is full")))
+    monkeypatch.setattr(node, "read_barrier", lambda **_: commit(b"PUBLISH", b"a", b"late"))
+
+    assert subscriber.ask("UNSUBSCRIBE a") == [b"message", b"a", b"late"]
+    assert subscriber.read() == [b"unsubscribe", b"a", 1]
+
+    monkeypatch.setattr(node, "read_barrier", Mock(side_effect=NoLeaderError("no leader")))
+    subscriber.send("UNSUBSCRIBE b")
+
+    assert is_closed(subscriber)
+
+
 def test_subscribe_reports_a_full_disk_at_once(dial, node, monkeypatch):
     monkeypatch.setattr(node, "propose_later", Mock(side_effect=NoSpaceError("the disk is full")))
 
@@ -363,6 +379,24 @@ def test_resume_is_refused_if_it_is_not_safe(server, dial, node, clock, cause):
 
     assert reply.split()[0] == ("NOPERM" if cause == "permission" else "GONE")
     assert new.ask("PING") == b"PONG"
+
+
+def test_subscriber_is_kept_while_a_new_primary_waits_out_a_lease(
+    server, dial, node, clock, monkeypatch
+):
+    old, proposals = dial("ONCE POSITIONS"), server.service.feeds.subscribers.proposals
+    subscribe(old, "SUBSCRIBE a")
+    hang_up(server, old)
+    monkeypatch.setattr(node._core, "term", node.term + 1)
+    counts = []
+
+    for wait_s in 0, LINGER_S + 1, FAILOVER_TIMEOUT_S:
+        clock.skip(wait_s)
+        proposals.cron()
+        eventually(lambda: proposals.is_empty, "the commit")
+        counts.append(count_at(dial(is_plain=True)))
+
+    assert counts == [1, 1, 0]
 
 
 @pytest.mark.parametrize(
