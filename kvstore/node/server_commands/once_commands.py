@@ -44,7 +44,7 @@ the first two cases, and move to another in the others.
     SERVING       the node serves, however busy it is
     ELECTING      it has no primary just now, but no other node would be better
     UNAVAILABLE   it is cut off, or refuses requests
-    STOPPING      it is shutting down
+    STOPPING      it is shutting down, and serves until it has moved its clients
 
 PROBE and PROXY need no login. Otherwise a revoked password, or the rate limit on failed logins,
 would make a healthy node look dead. That is safe because a token can't be guessed.
@@ -252,9 +252,7 @@ def _probe(client: Client, argv: Argv) -> Reply:
     client.is_probing = True
     state: list[Reply] = []
     if mode == b"STATE":
-        state.append(
-            SimpleString("STOPPING" if service.is_stopping else _availability(service).name)
-        )
+        state.append(SimpleString(_describe_state(service)))
     elif mode == b"READ":
         client.require_thread()
         forward_to_leader = client.is_readonly or client.is_served_by_any_node
@@ -262,17 +260,20 @@ def _probe(client: Client, argv: Argv) -> Reply:
     return [_describe_connection(service, text) for text in argv[3:]] + state
 
 
-def _availability(service: Service) -> Availability:
+def _describe_state(service: Service) -> str:
     """Return this node's state, from which a client decides whether to switch to another node.
 
     Even a healthy node is UNAVAILABLE if it would only redirect the client to the primary. A witness
-    always is, because it has no data.
+    always is, because it has no data. Clients wait for a STOPPING node to move them, so a node that
+    can't serve them meanwhile does not say that.
     """
     found = service.node.internal.availability()
+    if service.is_stopping and found is not Availability.UNAVAILABLE:
+        return "STOPPING"
     is_redirecting = not (service.node.is_leader or service.serves_as_secondary)
     if service.settings.witness or (is_redirecting and found is Availability.SERVING):
-        return Availability.UNAVAILABLE
-    return found
+        return Availability.UNAVAILABLE.name
+    return found.name
 
 
 def _describe_connection(service: Service, text: bytes) -> Reply:

@@ -45,6 +45,15 @@ def test_health_probe_reports_unavailable_if_the_node_refuses_client_sessions(
             assert client.execute_command(*PROBE.split()) == ["UNAVAILABLE"]
 
 
+def test_stopping_node_that_is_cut_off_sends_its_clients_away(server, node, monkeypatch):
+    monkeypatch.setattr(node.internal, "availability", lambda: Availability.UNAVAILABLE)
+    with client_of(server) as client:
+        client.ping()
+        monkeypatch.setattr(server.service, "is_stopping", True)
+
+        assert client.execute_command(*PROBE.split()) == ["UNAVAILABLE"]
+
+
 def test_health_probe_never_keeps_a_client_at_a_witness(server, node, monkeypatch):
     monkeypatch.setattr(node.internal, "availability", lambda: Availability.ELECTING)
     with client_of(server) as client:
