@@ -138,7 +138,11 @@ class ClusterHistory(NamedTuple):
         last_index = self.logs[0].last[1]
         for index, unix_ms, _ in self.bases:
             if index <= reached:
-                continue  # this backup lies within the previous time range
+                # This backup belongs to the previous range, but is dated before it if the clock
+                # was set back in between.
+                if spans and unix_ms < spans[-1].begin_ms:
+                    spans[-1] = spans[-1]._replace(begin_ms=unix_ms)
+                continue
             reached, segment_range = index, None
             for segment_range in ranges_after(self.logs, index):
                 reached = segment_range.end - 1

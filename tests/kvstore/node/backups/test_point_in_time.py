@@ -104,6 +104,16 @@ def test_point_in_time_restore_starts_from_the_newest_backup_before_the_target(
     assert (header.applied_index, store.keys.get(b"k")) == (25, b"25")
 
 
+def test_backup_from_a_clock_that_was_ahead_does_not_hide_a_later_one(tmp_path: Path) -> None:
+    for name in "ab":
+        write_member(tmp_path, name, entries(1, 30))
+    misdated, later = BaseBackup(12, second(3600)), BaseBackup(20, second(20))
+    past = only(tmp_path)._replace(bases=[misdated, later])
+
+    assert past.spans() == [(second(20), LATER_MS)]
+    assert past.base_backup_for_time(second(25)) == later
+
+
 def test_point_in_time_restore_finds_a_backup_under_any_file_name(tmp_path: Path) -> None:
     """Other files in the folder are skipped, including a named pipe that would block a reader."""
     write_backup(tmp_path, 20)
