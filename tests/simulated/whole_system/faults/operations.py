@@ -9,10 +9,8 @@ from tests.simulated.whole_system.connections import Connection, Error, Login
 from tests.simulated.whole_system.faults.base import BRIEF_S, fault, has_peers
 from tests.simulated.whole_system.faults.strike import Strike
 from tests.simulated.whole_system.history import history
-from tests.simulated.whole_system.limits import (
-    Harm,
-    Limit,
-)
+from tests.simulated.whole_system.limits import FAILOVER_TIMEOUT_S, Harm, Limit
+from tests.simulated.whole_system.trouble import can_move
 
 _LOGIN_ERRORS = "(?i)auth|pass|login|connection|pipe|unknown"
 
@@ -123,6 +121,8 @@ def forgotten_pause(strike: Strike):
     node, is_paused = strike.rng.choice(nodes), False
     strike.tell(f"CLIENT PAUSE {mode} for an hour, at {node}")
     strike.excuse(Limit.PAUSE, harms=Harm.HOLD)
+    # An overlapping fault can make the pause outlast a client's failover timeout.
+    strike.excuse(Limit.PAUSE, can_move, Harm.ERROR).began_s += FAILOVER_TIMEOUT_S - 1
     with suppress(OSError):
         is_paused = node.call("CLIENT", "PAUSE", 3_600_000, mode) == "OK"
     if not strike.overlaps and strike.rng.random() < 0.5:
