@@ -3,18 +3,23 @@
 The tests make ``Thread.start`` fail as the operating system would, but only for chosen names.
 """
 
+import gc
 import logging
 import os
 import struct
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from raft.transport import listener as listening
+from tests.raft.support.root import ROOT
 from tests.raft.support.trio import QUICK, Trio
 from tests.raft.transport.test_links import (
     HELLO_A,
@@ -103,22 +108,35 @@ def test_peer_links_start_once_threads_are_available_again(
         trio.stop()
 
 
-def test_peer_connection_leaks_no_file_descriptor_if_its_thread_cannot_start(
-    net: Peers, no_thread: list[str]
-) -> None:
-    heard = Recorder()
-    port = net.listener(heard).address[1]
-    count = len(os.listdir("/dev/fd"))
-    no_thread.append("raft-peer")
-    link = net.link(port, heard)
-    no_thread.clear()
+def check_descriptors_of_a_link_without_a_thread() -> None:
+    """Assert that such a link leaves no descriptor open. This needs a process of its own."""
+    gc.disable()  # a collection could close a leaked descriptor, or an unrelated one
+    with ExitStack() as stack:
+        net, heard = Peers(stack), Recorder()
+        port = net.fake().port  # it accepts no connection, so it opens no further descriptor
+        descriptors = sorted(os.listdir("/dev/fd"))
+        error = RuntimeError("can't start new thread")
+        with patch.object(threading.Thread, "start", side_effect=error):
+            link = net.link(port, heard)
 
-    link.stop()
-    link.post(vote(1))
-    link.start()
+        link.stop()
+        link.post(vote(1))
+        link.start()
 
-    assert len(os.listdir("/dev/fd")) == count
-    assert heard.events == []
+        assert sorted(os.listdir("/dev/fd")) == descriptors
+        assert not link.is_started
+        assert heard.events == []
+
+
+@pytest.mark.slow
+def test_peer_connection_leaks_no_file_descriptor_if_its_thread_cannot_start() -> None:
+    """In pytest's process, the garbage and daemon threads of earlier tests change the descriptors."""
+    check = check_descriptors_of_a_link_without_a_thread.__name__
+    command = [sys.executable, "-c", f"from {__name__} import {check}; {check}()"]
+
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+
+    assert done.returncode == 0, done.stderr
 
 
 # ---- The log -----------------------------------------------------------------------------------
