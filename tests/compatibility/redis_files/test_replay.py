@@ -287,6 +287,18 @@ def test_aof_load_counts_relative_ttls_from_now_and_keeps_absolute_ones(tmp_path
     assert before_ms <= found[0, b"ttl"][1] - 1_000_000 <= time.time() * 1000
 
 
+def test_aof_load_counts_the_relative_ttl_of_a_restore_from_now(tmp_path: Path) -> None:
+    """Redis 6 logs RESTORE with its relative TTL."""
+    restore = [b"RESTORE", b"key", b"1000000", encode_dump(b"value")]
+    write(tmp_path, {OLD: encode_request(restore)})
+    before_ms = time.time_ns() // 1_000_000
+
+    content, expires_ms = load(tmp_path, YES)[0, b"key"]
+
+    assert content == b"value"
+    assert before_ms <= expires_ms - 1_000_000 <= time.time() * 1000
+
+
 @pytest.mark.exhaustive
 def test_function_commands_are_replayed_when_an_aof_is_loaded(tmp_path: Path) -> None:
     restore = [b"FUNCTION", b"RESTORE", dump_libraries([Library(b"", LIBRARY, ())]), b"flush"]

@@ -3,6 +3,8 @@
 The other modules of this folder run both with and without the pool.
 """
 
+import socket
+import struct
 import threading
 import time
 from contextlib import ExitStack
@@ -160,11 +162,14 @@ def test_proxy_pool_never_gives_a_disconnected_clients_reply_to_another_client(s
     assert other.ask_all("GET yours", "PING") == [b"public", b"PONG"]
 
 
+@pytest.mark.parametrize("is_reset", [False, True], ids=["eof", "reset"])
 @simulated
-def test_blpop_of_a_disconnected_client_leaks_no_element_to_another_client(site):
+def test_blpop_of_a_disconnected_client_leaks_no_element_to_another_client(site, is_reset):
+    """An EOF withdraws the pop first. After a reset, the client is closed with its reply due."""
     leaver, other = site.connect("PING"), site.connect("SET yours public")
     leaver.send("BLPOP mine 0")
     site.admin.await_blocked(1)
+    leaver.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_reset, 0))
 
     leaver.sock.close()
     time.sleep(0.6)

@@ -140,7 +140,7 @@ MUTANTS: Final = (
         "raft/transport/event_loop.py",
         "if began_s < self._peers_first_until_s:",
         "if False:",
-        "tests/kvstore/node/server_commands/test_answer_after_effect.py::test_hung_node_delays_one_command_and_wakes_with_the_new_rules",
+        "tests/raft/transport/test_event_loop.py::test_event_loop_reads_all_news_from_peers_before_it_serves_clients_after_a_hang",
     ),
     Mutant(
         "slow-kill-is-missed",
@@ -833,7 +833,7 @@ MUTANTS: Final = (
         "        if (batch, attempt, position) < (session.batch, session.attempt, session.done_count):\n",
         "        if (batch, position) < (session.batch, session.done_count):\n",
         "tests/kvstore/store/state/test_batch_sessions.py::test_late_write_from_an_earlier_attempt_is_rejected_after_the_client_retries",
-        seed=9,
+        seed=1,
     ),
     Mutant(
         "floor-stays",
@@ -850,7 +850,7 @@ MUTANTS: Final = (
         "            self._discard_replies(oldest)\n",
         "            self._drop(oldest)\n",
         "tests/kvstore/store/state/test_batch_sessions.py::test_cached_session_replies_do_not_affect_the_state_hash",
-        seed=9,
+        seed=1,
     ),
     Mutant(
         "floor-not-saved",
@@ -859,7 +859,7 @@ MUTANTS: Final = (
         "            self._dirty.touch(FLOOR_ROW)\n",
         "",
         "tests/kvstore/store/state/test_batch_sessions.py::test_restart_preserves_which_sessions_are_live_and_which_have_expired",
-        seed=9,
+        seed=1,
     ),
     Mutant(
         "fenced-sets-applied",
@@ -1178,7 +1178,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "                self._timer.reset_elapsed()\n",
         "",
-        seed=6,
+        seed=0,
     ),
     Mutant(
         "majority-enough-after-a-start",
@@ -1219,7 +1219,7 @@ MUTANTS: Final = (
         "        if not self.membership.has_quorum(self.leadership.active_members):\n",
         "        if not self.membership:\n",
         "tests/raft/core/test_thesis_rules.py::test_leader_without_a_quorum_steps_down_within_the_minimum_election_timeout",
-        seed=18,
+        seed=16,
     ),
     # ---- Replication ----
     Mutant(
@@ -1255,7 +1255,7 @@ MUTANTS: Final = (
         "self._commit_to(min(message.commit_index, last_verified))",
         "self._commit_to(min(message.commit_index, self.log.last_index))",
         "tests/raft/core/test_paper_rules.py::test_follower_commits_only_entries_known_to_match_the_leader",
-        seed=2,
+        seed=3,
     ),
     Mutant(
         "match-goes-back",
@@ -1281,7 +1281,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "self.term, False, 0, 0)",
         'self.term, False, 0, getattr(message, "round", 0))',
-        seed=8,
+        seed=5,
     ),
     Mutant(
         "loss-not-noticed",
@@ -1324,7 +1324,7 @@ MUTANTS: Final = (
         "        return max(self.log.commit_index, self.leadership.first_index)\n",
         "        return self.log.commit_index\n",
         "tests/raft/core/test_thesis_rules.py::test_read_waits_until_the_leader_commits_an_entry_of_its_term",
-        seed=1,
+        seed=3,
     ),
     Mutant(
         "read-without-asking",
@@ -1341,7 +1341,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        return self._majority([each.acked_round for each in self._voters], self.round)\n",
         "        return self.round\n",
-        seed=2,
+        seed=3,
     ),
     Mutant(
         "read-though-deposed",
@@ -1444,7 +1444,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        if self._has_vote:\n            reached.append(own)\n",
         "        reached.append(own)\n",
-        seed=0,
+        seed=4,
     ),
     Mutant(
         "removed-leader-stays",
@@ -1452,7 +1452,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "            if not self._has_vote and self.membership_is_settled:\n",
         "            if not self.membership.members:\n",
-        seed=0,
+        seed=4,
     ),
     Mutant(
         "removed-server-not-told",
@@ -1877,7 +1877,7 @@ MUTANTS: Final = (
         "        if report.applied_index != index:\n"
         "            return []  # a reply to an older request\n",
         "",
-        seed=22,
+        seed=21,
     ),
     Mutant(
         "audit-without-a-majority",
@@ -2630,7 +2630,7 @@ MUTANTS: Final = (
         "        return self._number + 1\n",
         "        return self._number + (self._request is None)\n",
         "tests/raft/requests/test_follower_reads.py::test_read_index_request_covers_only_reads_that_arrived_before_it",
-        seed=12,
+        seed=6,
     ),
     # ---- Writes through any node ----
     Mutant(
@@ -2659,7 +2659,7 @@ MUTANTS: Final = (
         "        if self._core.role is not Role.LEADER or proposal.term != self._core.term:\n",
         "        if self._core.role is not Role.LEADER or proposal.term > self._core.term:\n",
         "tests/raft/requests/test_forwarding.py::test_leader_ignores_writes_that_were_forwarded_in_another_term",
-        seed=46,
+        seed=51,
     ),
     Mutant(
         "stream-not-renewed",
@@ -2668,7 +2668,7 @@ MUTANTS: Final = (
         "            self._stream += 1\n",
         "            pass\n",
         "tests/raft/requests/test_forwarding.py::test_forwarded_batch_is_appended_exactly_once_across_a_broken_link",
-        seed=1,
+        seed=21,
     ),
     Mutant(
         "mark-of-another-taken",
@@ -2685,7 +2685,7 @@ MUTANTS: Final = (
         "tests/simulated/consensus/request_tracker.py",
         "        self.boot = cluster.rng.getrandbits(64)\n",
         "        self.boot = sum(server.name.encode())\n",
-        seed=97,
+        seed=19,
     ),
     Mutant(
         "half-done-again",
@@ -2711,7 +2711,7 @@ MUTANTS: Final = (
         "            pending.error = OutcomeUnknownError(HIDDEN_BY_SNAPSHOT)\n",
         "            pending.error = RaftError()\n",
         "tests/raft/requests/test_pending_writes.py::test_write_covered_by_an_installed_snapshot_has_an_unknown_outcome",
-        seed=14,
+        seed=25,
     ),
     Mutant(
         "found-behind-newer",
@@ -2720,7 +2720,7 @@ MUTANTS: Final = (
         "        while position and self._appended[position - 1].term > term:\n",
         "        while position and self._appended[position - 1].term > term + 99:\n",
         "tests/raft/requests/test_pending_writes.py::test_follower_that_becomes_leader_still_completes_the_writes_it_had_forwarded",
-        seed=3,
+        seed=4,
     ),
     Mutant(
         "time-of-the-first-try",
@@ -2841,18 +2841,34 @@ MUTANTS: Final = (
     Mutant(
         "expired-too-early",
         "a key lives half of the time that it was given",
-        "kvstore/protocol/arguments.py",
-        "        return now_ms + self.ms\n",
-        "        return now_ms + self.ms // 2\n",
+        "kvstore/store/data/engine/keyspace.py",
+        "return context.now_ms + expiry.ms  #",
+        "return context.now_ms + expiry.ms // 2  #",
         seed=0,
     ),
     Mutant(
         "expired-too-late",
         "a key lives a minute longer than it was told to",
+        "kvstore/store/data/engine/keyspace.py",
+        "return context.now_ms + expiry.ms  #",
+        "return context.now_ms + expiry.ms + 60_000  #",
+        seed=1,
+    ),
+    Mutant(
+        "replayed-restore-expires-too-early",
+        "a key that an AOF restores lives half of the time that it was given",
+        "kvstore/protocol/arguments.py",
+        "        return now_ms + self.ms\n",
+        "        return now_ms + self.ms // 2\n",
+        "tests/compatibility/redis_files/test_replay.py::test_aof_load_counts_the_relative_ttl_of_a_restore_from_now",
+    ),
+    Mutant(
+        "replayed-restore-expires-too-late",
+        "a key that an AOF restores lives a minute longer than it was told to",
         "kvstore/protocol/arguments.py",
         "        return now_ms + self.ms\n",
         "        return now_ms + self.ms + 60_000\n",
-        seed=1,
+        "tests/compatibility/redis_files/test_replay.py::test_aof_load_counts_the_relative_ttl_of_a_restore_from_now",
     ),
     Mutant(
         "expiry-clock-goes-back",
@@ -2934,7 +2950,7 @@ MUTANTS: Final = (
         "kvstore/store/commands/registry.py",
         "    return spec.level\n",
         "    return 1\n",
-        seed=7,
+        seed=9,
     ),
     Mutant(
         "level-of-a-state-not-checked",
@@ -3007,7 +3023,7 @@ MUTANTS: Final = (
         "tests/simulated/consensus/cluster.py",
         "        if server.begun:  # no state is saved halfway through an entry\n",
         "        if server.begun and not server.results:\n",
-        seed=7,
+        seed=4,
     ),
     Mutant(
         "simulated-log-cut-too-early",
@@ -3033,7 +3049,7 @@ MUTANTS: Final = (
         "tests/simulated/consensus/cluster.py",
         "            if server.last_chunk.snapshot_id == chunk.snapshot_id:\n",
         "            server.last_chunk = chunk\n            if chunk:\n",
-        seed=0,
+        seed=122,
     ),
     Mutant(
         "simulated-log-emptied-too-early",

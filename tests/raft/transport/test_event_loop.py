@@ -4,12 +4,12 @@ import logging
 import socket
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 
 import pytest
 
-from raft.transport.event_loop import EVENTS_MAX, EventLoop, Step
+from raft.transport.event_loop import EVENTS_MAX, LONG_GAP_S, PEERS_FIRST_S, EventLoop, Step
 from raft.transport.poll import HANGUP
 from raft.transport.sockets import listen
 from raft.util.clock import REAL_CLOCK
@@ -127,6 +127,55 @@ def test_event_loop_reads_peer_sockets_even_when_flooded_by_clients(
         loop.close()
 
     assert calls[: calls.index("iteration")].count("peer") == 1
+
+
+def reads_after_a_hang(loop: EventLoop, news_bytes: int, read_s: float) -> list[str]:
+    """Let the loop hang while a client and a peer send data. Return the order of its reads.
+
+    The client sends one byte, and the peer ``news_bytes``. A read takes one byte and ``read_s``.
+    """
+    loop.clock = clock = SteppedClock()
+    reads: list[str] = []
+    has_read = threading.Semaphore(0)
+
+    def read(name: str, sock: socket.socket) -> None:
+        # A closing loop calls each callback once more, with nothing to read.
+        with suppress(BlockingIOError):
+            sock.recv(1, socket.MSG_DONTWAIT)
+            reads.append(name)
+            clock.skip(read_s)
+            has_read.release()
+
+    def hang() -> None:
+        loop.on_iteration = lambda: None
+        client.sendall(b"x")
+        peer.sendall(bytes(news_bytes))
+        clock.skip(2 * LONG_GAP_S)
+
+    with ExitStack() as stack:
+        from_client, client = map(stack.enter_context, socket.socketpair())
+        from_peer, peer = map(stack.enter_context, socket.socketpair())
+        stack.callback(loop.close)
+        loop.register(from_client.fileno(), partial(read, "client", from_client))
+        loop.register(from_peer.fileno(), partial(read, "peer", from_peer), is_peer=True)
+        loop.on_iteration = hang
+        loop.start()
+        assert all(has_read.acquire(timeout=WAIT_TIMEOUT_S) for _ in range(news_bytes + 1))
+    return reads
+
+
+def test_event_loop_reads_all_news_from_peers_before_it_serves_clients_after_a_hang(
+    loop: EventLoop,
+) -> None:
+    """The news takes several reads, so the order of sockets within one iteration is not enough."""
+    assert reads_after_a_hang(loop, news_bytes=3, read_s=0) == ["peer", "peer", "peer", "client"]
+
+
+def test_busy_peer_delays_clients_only_briefly_after_a_hang(loop: EventLoop) -> None:
+    reads = reads_after_a_hang(loop, news_bytes=10, read_s=0.6 * PEERS_FIRST_S)
+
+    # Two reads use up the time. The next iteration serves both sockets, in either order.
+    assert reads.index("client") in (2, 3)
 
 
 def test_event_loop_handles_readable_sockets_before_it_shuts_down(

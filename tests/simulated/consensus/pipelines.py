@@ -7,6 +7,7 @@ order and at most once, with all that were acknowledged and none that were refus
 from typing import TYPE_CHECKING
 
 from kvstore.protocol.replies import Argv
+from raft.core.chunks import ChunkOutcome
 from raft.core.errors import OutcomeUnknownError, RaftError
 from raft.requests.pending import PendingRequest
 
@@ -53,7 +54,10 @@ class Pipeline:
             assert self.waits, "a second answer"
             self.waits = False
             if pending.error is None:
-                cluster.invariants.on_served(pending.results[-1][0])
+                result = pending.results[-1]
+                text = f"writes {run} of connection {connection} get the result of a chunk"
+                cluster.invariants.require(not isinstance(result, ChunkOutcome), text)
+                cluster.invariants.on_served(result[0])
             self._pipelines.on_answer(connection, run, pending.error)
             self.think()
 

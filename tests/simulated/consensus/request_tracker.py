@@ -88,6 +88,8 @@ class SimRequestTracker:
         self._server = server
         self._calls: deque[Callable[[], object]] = deque()
         self.full_until = 0.0  # The disk counts as full until this time.
+        # The latest proposal received that was a follower's first in its term.
+        self._first_proposal: Proposal | None = None
         self.boot = cluster.rng.getrandbits(64)
         needed: dict[str, Any] = {
             "config": SimpleNamespace(
@@ -167,10 +169,23 @@ class SimRequestTracker:
 
     def move(self) -> None:
         """Send the queued writes, and any ReadIndex request that is due."""
+        self._duplicate_old_proposal()
         if not self._cluster.chance(self._cluster.fault_rates.late):
             self.node.flush_writes()
         if (question := self.node.read_index_client.next_request()) is not None:
             self._cluster.send(self._server, question)
+
+    def _duplicate_old_proposal(self) -> None:
+        """Give a re-elected leader a late duplicate of a proposal from its earlier term.
+
+        The network's random delays almost never span two terms of the same leader. The duplicate is
+        a follower's first proposal, because its number is also the one that the new term expects.
+        """
+        core, proposal = self._server.core, self._first_proposal
+        if proposal is not None and core.role is Role.LEADER and proposal.term < core.term:
+            self._first_proposal = None
+            self._cluster.counts["proposals from an earlier term"] += 1
+            self.node.proposals.append(proposal)
 
     def on_message(
         self, message: ReadIndexReply | Proposal | ProposalReply | CommitSubscription
@@ -180,6 +195,8 @@ class SimRequestTracker:
                 self.node.on_read_index_reply(message)
             case Proposal():
                 self.node.proposals.append(message)
+                if message.number == 1:
+                    self._first_proposal = message
             case ProposalReply():
                 self.node.on_proposal_reply(message)
             case CommitSubscription():
