@@ -846,7 +846,7 @@ def test_listener_beyond_loopback_needs_a_secret(auth: PeerAuth | None) -> None:
 
 def test_closing_peer_links_leaks_no_thread_or_file_descriptor(heard: Recorder) -> None:
     """This holds for links that are up, dialling, backing off, in a handshake or never started."""
-    threads, descriptors = set(threading.enumerate()), sorted(os.listdir("/dev/fd"))
+    threads, descriptors = set(threading.enumerate()), set(os.listdir("/dev/fd"))
 
     with ExitStack() as stack:
         peers = Peers(stack)
@@ -865,8 +865,9 @@ def test_closing_peer_links_leaks_no_thread_or_file_descriptor(heard: Recorder) 
         names = set(names_of_threads())
 
     assert {"raft-peer-node-b", "raft-loop", "accept-peers"} <= names
-    assert set(threading.enumerate()) == threads
-    assert sorted(os.listdir("/dev/fd")) == descriptors
+    # Look only for new ones, because those of earlier tests may end at any moment.
+    assert not set(threading.enumerate()) - threads
+    assert not set(os.listdir("/dev/fd")) - descriptors
 
 
 def test_closing_the_listener_does_not_report_its_peers_as_disconnected(
