@@ -206,6 +206,8 @@ def test_password_rotates_without_a_restart(release):
 
     assert count == 1 and all_nodes("a-third-password", accept=True)
 
+    release.upgrade("--force-conflicts")  # This gives the patched field back to Helm.
+
 
 def test_uninstallation_ends_and_a_new_installation_has_the_data(release):
     """The lab's DNS answers SERVFAIL for names outside the cluster."""
