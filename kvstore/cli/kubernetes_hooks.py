@@ -218,10 +218,12 @@ def shrink(
 def check_versions(status: ClusterStatus, stateful_set: str) -> None:
     """Raise ManagerError if the running nodes are too old for a rolling upgrade."""
     if unsupported := status.unsupported_nodes:
+        # After a scale to zero, ``before_stop`` would keep the last majority for half an hour.
         raise ManagerError(
             f"nothing was changed, because {describe_unsupported(unsupported)}. Stop all nodes with "
-            f"kubectl scale statefulset {stateful_set} --replicas=0, wait until their pods are "
-            "gone, and repeat the upgrade"
+            f"kubectl delete statefulset {stateful_set} --cascade=orphan && kubectl delete pods "
+            f"-l app={stateful_set} --grace-period=30, which keeps their volumes, and repeat the "
+            "upgrade"
         )
 
 

@@ -250,7 +250,7 @@ def test_helm_upgrade_is_refused_while_nodes_below_level_11_run(monkeypatch):
     cluster = ClusterOperator(timeout_s=-1)
     monkeypatch.setattr(cluster, "status", lambda: replace(status, nodes=old))
 
-    with pytest.raises(ManagerError, match=r"nothing was changed.*statefulset kv --replicas=0"):
+    with pytest.raises(ManagerError, match=r"nothing was changed.*delete pods -l app=kv "):
         hooks.shrink(cluster, "kv", 3, silent, needs_all=True)
 
 

@@ -16,6 +16,12 @@ from tests.support.program import ROOT
 OLD_IMAGE = f"kv-store:{LAST_RELEASE}"
 
 
+def read_secrets(release):
+    """Return the cluster's secret, its password, and all passwords that its nodes accept."""
+    data = release.store.secret("kv-store")
+    return data["cluster-secret"], data["password"], data["accepted-passwords"].split()
+
+
 def logs_in(release, pod, password, user="default"):
     return release.ask(pod, f"--user {user} EXISTS app:key", password) == "0"
 
@@ -258,10 +264,7 @@ def test_last_release_is_upgraded_and_rolled_back(new_release):
     release = new_release
     release.shell(f"helm install kv {unpack_chart(release, LAST_RELEASE)} --set image={OLD_IMAGE}")
     release.await_rollout()
-    counter, secret = (
-        release.start_counter(request=INCR_BY_SCRIPT),
-        release.store.secret("kv-store"),
-    )
+    counter, secrets = release.start_counter(request=INCR_BY_SCRIPT), read_secrets(release)
     hold, let_go = blocks(KUBERNETES, "Try a release first")[0].splitlines()
     upgrade = operation("upgrade, or change", **{"kv-store:NEW": "kv-store"})
 
@@ -279,7 +282,7 @@ def test_last_release_is_upgraded_and_rolled_back(new_release):
     release.assert_voters()
 
     assert {*release.images().values()} == {"kv-store"}
-    assert release.store.secret("kv-store") == secret
+    assert read_secrets(release) == secrets
     counter.finish()
 
 
@@ -293,17 +296,16 @@ def test_helm_release_of_level_10_is_stopped_and_upgraded_and_gets_tls(new_relea
     def lasting():
         claims = [each["metadata"]["uid"] for each in release.store.get("pvc")["items"]]
         address = release.store.get("service kv-store")["spec"]["clusterIP"]
-        return claims, address, release.store.secret("kv-store"), release.status()["cluster_id"]
+        return claims, address, read_secrets(release), release.status()["cluster_id"]
 
     before, pods = lasting(), release.uids()
 
     release.upgrade("--set image=kv-store", fails=True)
 
-    assert "--replicas=0" in release.shell("kubectl logs job/kv-before-upgrade")
+    assert operation("too old") in release.shell("kubectl logs job/kv-before-upgrade")
     assert release.uids() == pods
 
     release.shell(operation("too old"))
-    wait_until(lambda: not release.pods(), "the pods are gone")
     release.upgrade("--set image=kv-store")
     release.assert_voters()
     counter = release.start_counter()
