@@ -137,6 +137,8 @@ clusterDomain: cluster.local
 resolvConf: ""
 cgroupDriver: cgroupfs
 containerRuntimeEndpoint: unix:///run/containerd/containerd.sock
+# The pause image holds all of Debian. If unpacking it times out, it begins anew, and never ends.
+runtimeRequestTimeout: 10m
 END
     # The kubelet needs a clock speed, which this kernel does not show. It sees eight cores, so that the chart's requests fit.
     printf 'processor\t: 0\ncpu MHz\t\t: 2000.000\n' | write etc/cpuinfo
