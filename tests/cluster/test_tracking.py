@@ -223,6 +223,7 @@ def test_noloop_option_hides_only_a_clients_own_scripts(trio: Cluster) -> None:
                     other = pool.submit(writer.ask, "EVAL", increment, "1", "theirs")
                     reader.ask(own, "EVAL return 0")
                     other.result()
+                    reader.ask("PING")  # All invalidations that are due come with its reply.
                     assert {b"mine", b"theirs"} & {*reader.catch_up().cache} == {b"mine"}
 
 
