@@ -203,6 +203,10 @@ def shrink(
         if needs_all or beyond:
             cluster.await_ready(staying, check=seen.append)
     except ManagerError as error:
+        # At the first look, DNS may still have cached the names of pods that were just deleted.
+        if has_no_cluster(seen[0]):
+            report(_NO_CLUSTER)
+            return
         raise ManagerError(_refusal(seen[0], stateful_set, error)) from error
     for name in beyond:
         try:

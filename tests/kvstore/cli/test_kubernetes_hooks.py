@@ -351,6 +351,16 @@ def without_names(dns):
     return ClusterStatus(False, None, 0, None, nodes, ())
 
 
+def test_upgrade_goes_ahead_once_dns_has_forgotten_the_deleted_pods(monkeypatch):
+    statuses, said = [without_names(None), without_names("unknown name")], []
+    cluster = ClusterOperator(timeout_s=-1)
+    monkeypatch.setattr(cluster, "status", lambda: statuses.pop(0))
+
+    hooks.shrink(cluster, "kv", 3, said.append, needs_all=True)
+
+    assert "no cluster" in said[0]
+
+
 @pytest.mark.parametrize(
     ("dns", "serves", "seconds"),
     [("fails", True, 1000), ("fails", False, hooks.OUTAGE_S_MAX + 1), ("unknown name", True, 0)],
