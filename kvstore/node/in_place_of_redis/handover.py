@@ -35,6 +35,7 @@ from kvstore.node.in_place_of_redis.stale_marks import (
 )
 from kvstore.settings.config import Settings
 from kvstore.store.data.rdb.rdb_file_reader import is_readable_by_redis_6
+from kvstore.system.file_owner import copy_owner
 from kvstore.text import manual_links
 from raft.storage.disk import RECOVERABLE_DISK_ERRORS, sync, sync_directory, write_new_file
 
@@ -257,10 +258,9 @@ class Handover:
 
     def _set_access(self, path: Path, mode: int) -> None:
         """Set the mode of a new file, and if possible give it to the owner of Redis' directory."""
-        with suppress(OSError):  # Only root may change an owner, and some disks have no modes.
+        with suppress(OSError):  # Some disks have no modes or owners.
             path.chmod(mode)
-            owner = self._files.dir.stat()
-            os.chown(path, owner.st_uid, owner.st_gid)
+            copy_owner(self._files.dir, path)
 
 
 def _owns(data_dir: Path, paths: list[Path]) -> bool:

@@ -34,6 +34,7 @@ from kvstore.node.persistence.snapshots import SnapshotReader
 from kvstore.node.persistence.state_machine import StoreMachine
 from kvstore.settings.config import Settings
 from kvstore.store.data.rdb.rdb_file_reader import is_aborted_copy
+from kvstore.system.file_owner import copy_owner
 from kvstore.text import manual_links
 from raft.core.errors import StateError
 from raft.storage.disk import sync, sync_directory
@@ -336,6 +337,6 @@ def _copy_access(old: Path, new: Path) -> None:
     Redis or a backup job may be that owner, or in that group.
     """
     status = old.stat()
-    with suppress(OSError):  # Some disks have no modes, and only root may change an owner.
+    with suppress(OSError):  # Some disks have no modes or owners.
         new.chmod(status.st_mode & 0o770)
-        os.chown(new, status.st_uid if os.geteuid() == 0 else -1, status.st_gid)
+        copy_owner(old, new)
