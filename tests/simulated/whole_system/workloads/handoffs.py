@@ -28,6 +28,8 @@ class Handoffs(Workload):
             self.spawn(partial(self._run, node), HIDING_ROUTES)
 
     def _run(self, node: Node, client: Client) -> None:
+        # A new client stays with the first cluster that it reaches, so connect before any fault.
+        client.call("PING")
         while self.pause(self.rng.uniform(0, 1 if self.site.trouble.is_ongoing else 3)):
             hand_off = self.rng.choice((self._pop_after_a_push, self._look_after_a_push))
             with suppress(OSError):
