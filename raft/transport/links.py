@@ -176,7 +176,7 @@ class PeerLink:
 
         # Only the link's thread changes the remaining fields.
         self._failures = 0  # consecutive failures; they determine the backoff
-        self._peer_boot_id = ""  # the boot id of the process that answered last
+        self.peer_boot_id = ""  # the boot id of the process that answered last
         self.peer_version = FIRST_VERSION  # any thread may read it
         # Whether the peer has authenticated with the same secret that this node uses, and not
         # merely with another accepted one. Any thread may read it.
@@ -356,7 +356,7 @@ class PeerLink:
             self._detect_peer_death(answer.boot_id)
             return None
         self._detect_peer_death(answer.boot_id)
-        self._peer_boot_id = answer.boot_id
+        self.peer_boot_id = answer.boot_id
         self.peer_version = answer.peer_version
         self.is_authenticated = answer.is_authenticated
         return _Connection(sock, self._send_timeout_s)
@@ -419,8 +419,8 @@ class PeerLink:
         Don't call this after a timeout, which proves nothing: a dying process may accept one more
         connection and then say nothing.
         """
-        if self._fate_unknown and boot_id != self._peer_boot_id:
-            log.info("peer process died node=%s boot=%s", self.peer.node_id, self._peer_boot_id)
+        if self._fate_unknown and boot_id != self.peer_boot_id:
+            log.info("peer process died node=%s boot=%s", self.peer.node_id, self.peer_boot_id)
             self._on_peer_dead(self.peer.member_id)
         self._fate_unknown = False
 
@@ -452,7 +452,7 @@ class PeerLink:
             self._app_messages_bytes = 0
             self.gaps_count += 1
             self._connection, self.is_up = connection, True
-        log.info("link to peer is up node=%s boot=%s", self.peer.node_id, self._peer_boot_id)
+        log.info("link to peer is up node=%s boot=%s", self.peer.node_id, self.peer_boot_id)
         self._on_up(self.peer.member_id)
         self._broken_reason = ""
         self._loop.register(connection.sock.fileno(), self._on_readable, is_peer=True)
@@ -555,7 +555,8 @@ class PeerLinks(dict[MemberId, PeerLink]):
             return False
         boot_id = self.connected.get(member_id)
         if boot_id is None:
-            return member_id in self and self[member_id].is_up
+            link = self.get(member_id)
+            return link is not None and link.is_up and link.peer_boot_id != except_boot_id
         return boot_id != except_boot_id
 
     def version_of(self, member_id: MemberId) -> PeerVersion:

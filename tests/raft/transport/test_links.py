@@ -290,6 +290,18 @@ def test_two_peers_can_exchange_every_type_of_message(peers: Peers) -> None:
     assert to_b.last_error == ""
 
 
+def test_peer_that_has_yet_to_dial_back_is_not_taken_for_its_own_copy(
+    peers: Peers, heard: Recorder
+) -> None:
+    link = peers.link(peers.listener(Recorder()).address[1], heard)
+    heard.wait_for_event("up", B)
+    known = links.PeerLinks(lambda _: link)
+    known[B] = link
+
+    assert not known.is_alive(B, except_boot_id=B)
+    assert known.is_alive(B, except_boot_id="another process")
+
+
 def test_peer_link_keeps_retrying_an_invalid_host_name(peers: Peers, heard: Recorder) -> None:
     """An invalid name can get into the membership, and must not crash every node that reads it."""
     tried: list[tuple[str, int]] = []
