@@ -54,7 +54,7 @@ from benchmarks.harness.systems import ROOT, checkout, missing_program, scratch_
 from benchmarks.harness.workload import LoadError
 from cluster_manager import ManagerError
 
-RELEASE: Final = "879f700c"  # 0.14.0
+RELEASE: Final = "4c81d9b7"  # 0.15.0
 SPREAD_MAX: Final = 0.01  # between two counts of instructions
 BUSY_PERCENT: Final = 25  # of all cores, while no node runs
 LONE_REQUESTS: Final = 200

@@ -19,7 +19,7 @@ Rule: a release that adds a frame or a kind of entry needs a new row. No row is 
 
 from typing import Final
 
-VERSION: Final = "0.15.0"
+VERSION: Final = "0.16.0"
 PROTOCOL: Final = 9
 PEER_PROTOCOL_MIN: Final = 9  # The handshake refuses a peer with a lower protocol.
 

@@ -23,8 +23,8 @@ class Release(NamedTuple):
 
     @property
     def protocol(self) -> int:
-        """The peer protocol version. 0.8.0 and 0.10.0 raised only the feature level."""
-        return {9: 8, 10: 9, 11: 9}[self.level] if self.level > 8 else self.level
+        """The peer protocol version. 0.8.0, 0.10.0 and 0.15.0 raised only the feature level."""
+        return {9: 8, 10: 9, 11: 9, 12: 9}[self.level] if self.level > 8 else self.level
 
 
 RELEASED: Final = {
@@ -40,6 +40,7 @@ RELEASED: Final = {
     "0.12.0": Release("5a85b32a", 11),
     "0.13.0": Release("db7e256b", 11),
     "0.14.0": Release("879f700c", 11),
+    "0.15.0": Release("4c81d9b7", 12),
 }
 LAST_RELEASE: Final = [*RELEASED][-1]
 FIRST_OF_THE_LAST_LEVEL: Final = next(
