@@ -17,10 +17,11 @@ def parse_names(text: str) -> frozenset[bytes]:
 STATEFUL: Final = parse_names(
     "AUTH HELLO SELECT CLIENT READONLY READWRITE RESET WATCH UNWATCH MULTI EXEC DISCARD"
 )
-# After one of these, the connection gets messages instead of one reply for each request.
-STREAMING: Final = parse_names(
-    "SUBSCRIBE PSUBSCRIBE SSUBSCRIBE UNSUBSCRIBE PUNSUBSCRIBE SUNSUBSCRIBE MONITOR FOLLOW"
+SUBSCRIBING: Final = parse_names(
+    "SUBSCRIBE PSUBSCRIBE SSUBSCRIBE UNSUBSCRIBE PUNSUBSCRIBE SUNSUBSCRIBE"
 )
+# After one of these, the connection gets messages instead of one reply for each request.
+STREAMING: Final = SUBSCRIBING | parse_names("MONITOR FOLLOW")
 KEY_READS: Final = parse_names(
     """
     DBSIZE KEYS SCAN RANDOMKEY EXISTS TYPE TTL PTTL EXPIRETIME PEXPIRETIME DUMP

@@ -217,6 +217,8 @@ class ProxyClient(asyncio.Protocol):
                 requests.append(backlog.popleft())
             self._shared.counters.requests += len(requests)
             self.upstream.send(requests)
+        elif count := self._special.send_subscriptions(backlog):
+            self._shared.counters.requests += count
         elif self._is_between_replies():
             request = backlog.popleft()
             self._shared.counters.requests += 1

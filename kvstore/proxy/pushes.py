@@ -27,7 +27,10 @@ class Role(Enum):
 
 
 class Pushes:
-    """The pushes of one connection. SUBSCRIBE and the like must be sent one at a time."""
+    """The pushes of one connection.
+
+    While SUBSCRIBE and the like are in flight, no request of another kind may be.
+    """
 
     def __init__(self, subscriptions: Subscriptions) -> None:
         self._subscriptions = subscriptions
@@ -40,7 +43,7 @@ class Pushes:
 
     @property
     def _command(self) -> bytes:
-        """The subscribing command in flight, in lower case, or b""."""
+        """The first subscribing command in flight, in lower case, or b""."""
         unanswered = self._subscriptions.unanswered
         return unanswered[0][0].lower() if unanswered else b""
 
@@ -80,9 +83,10 @@ class Pushes:
             subscriptions.on_reply(is_error=frame[0] == ERROR)
             return Role.REPLY
         self.is_resp2 = frame[0] != PUSH
+        unanswered_count = len(subscriptions.unanswered)
         if not subscriptions.on_confirmation(decode(frame)[1] or b""):
             return Role.HIDDEN
-        return Role.PUSHED if subscriptions.unanswered else Role.REPLY
+        return Role.REPLY if len(subscriptions.unanswered) < unanswered_count else Role.PUSHED
 
 
 def _kind_of(frame: bytes) -> bytes:

@@ -14,7 +14,7 @@ complete. A transaction that only reads is no write.
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from kvstore.failover.commands import BLOCKING_POPS, REPEATABLE, STATEFUL, STREAMING, Request, pack
@@ -132,24 +132,15 @@ class Relay:
         """Note that a long message, if one was cut off, will come again from its start."""
         self._received_bytes = 0
 
-    def expect(self, request: Request, edit_reply: ReplyEditor | None) -> None:
-        """Prepare for the reply to a request that is sent with no other request in flight.
+    def expect(self, requests: Sequence[Request], edit_reply: ReplyEditor | None) -> None:
+        """Prepare for the reply to a request that is sent alone, or to several that subscribe.
 
         If ``edit_reply`` is given, the application gets ``edit_reply(reply)`` instead of the reply.
         """
         self._edit_reply = edit_reply
-        if request[0] in STREAMING:
+        if requests[0][0] in STREAMING:
             self.pushes = self.pushes or Pushes(self._session.subscriptions)
-            self._session.subscriptions.unanswered.append(request)
-            self._edit_reply = self._keep_confirmation
-
-    def _keep_confirmation(self, reply: bytes) -> bytes:
-        """Return the reply to SUBSCRIBE or a similar command, or b"" if it must be suppressed.
-
-        Under CLIENT REPLY OFF, only an error is suppressed. A confirmation still goes out, because
-        it counts as a pushed message.
-        """
-        return b"" if self.drops_replies and reply[0] == ERROR else reply
+            self._session.subscriptions.unanswered += requests
 
     def takes_unchanged(self, frames: list[bytes]) -> bool:
         """The fast path: try to accept ``frames`` as the replies to all requests in flight.
@@ -198,7 +189,10 @@ class Relay:
         if self._edit_reply is not None:
             edit_reply, self._edit_reply = self._edit_reply, None
             return edit_reply(frame)
-        return b"" if self.drops_replies else frame
+        # Under CLIENT REPLY OFF, the confirmation of a subscription still goes out, because it
+        # counts as a pushed message.
+        is_confirmation = name in STREAMING and frame[0] != ERROR
+        return b"" if self.drops_replies and not is_confirmation else frame
 
     def _take_decoded(self, frame: bytes) -> bytes:
         """Handle a reply that the proxy must inspect, such as an error or the reply to EXEC.

@@ -1,13 +1,15 @@
 """The requests that the proxy answers itself, or changes. No I/O.
 
 Such a request waits until all earlier requests are answered, and is then the only one in flight. So
-the proxy knows the connection's exact state, and never has to reorder replies.
+the proxy knows the connection's exact state, and never has to reorder replies. Consecutive
+SUBSCRIBEs and UNSUBSCRIBEs are sent together, so that they share a commit.
 """
 
 import math
+from collections import deque
 from typing import Final
 
-from kvstore.failover.commands import STREAMING, Request, first_argument, pack, unpack
+from kvstore.failover.commands import STREAMING, SUBSCRIBING, Request, first_argument, pack, unpack
 from kvstore.failover.connection_state import ABORTS_TRANSACTION
 from kvstore.proxy.relay import ReplyEditor
 from kvstore.proxy.reply_scanner import ERROR, encode_error
@@ -93,12 +95,32 @@ class SpecialRequests:
             self._send(request)
         return b""
 
+    def send_subscriptions(self, backlog: deque[Request]) -> int:
+        """Take and send the leading SUBSCRIBEs and UNSUBSCRIBEs. Return how many those were.
+
+        They need not wait for earlier requests of their kind. Nothing is taken while another
+        request is unanswered, before the login, or under CLIENT REPLY OFF or SKIP.
+        """
+        upstream, session = self._upstream, self._upstream.session
+        due = session.queued or session.in_flight
+        is_silenced = self._replies_to_drop or upstream.relay.drops_replies
+        if is_silenced or not session.is_logged_in or (due and due[-1][0] not in SUBSCRIBING):
+            return 0
+        requests: list[Request] = []
+        while backlog and backlog[0][0] in SUBSCRIBING:
+            requests.append(backlog.popleft())
+        if requests:
+            self.is_exclusive = True
+            upstream.relay.expect(requests, None)
+            upstream.send(requests)
+        return len(requests)
+
     def close(self) -> None:
         for known_id in self._known_ids:
             self._shared.client_ids.pop(known_id, None)
 
     def _send(self, request: Request, edit_reply: ReplyEditor | None = None) -> None:
-        self._upstream.relay.expect(request, edit_reply)
+        self._upstream.relay.expect([request], edit_reply)
         self._upstream.send([request])
 
     def _unless_dropped(self, reply: bytes) -> bytes:

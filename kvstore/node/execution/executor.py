@@ -64,7 +64,8 @@ _MULTI: Final = registry.COMMANDS["MULTI"]
 _UNLOGGED: Final = frozenset(("EXEC", "TOP", "MEMORY|SCAN", "ONCE|PROBE"))
 # Up to this many ACL commands in a row share one wait for the other nodes.
 ACL_GROUP_MAX: Final = 100
-SUBSCRIBE_GROUP_MAX: Final = 1000  # Up to this many SUBSCRIBEs in a row share one commit.
+# Up to this many SUBSCRIBEs and UNSUBSCRIBEs in a row share one commit.
+SUBSCRIBE_GROUP_MAX: Final = 1000
 
 
 class Executor:
@@ -218,7 +219,7 @@ class Executor:
         if request is not None:
             return self._execute_request(request, start)
         if resubscribes or "subscribes" in spec.flags:
-            group = [first, *self._take_same_subscriptions(items, start, spec)]
+            group = [first, *self._take_subscriptions(items, start, spec)]
             return start + len(group), self._subscribe(FUNCTIONS[spec.name], group)
         return self._execute_on_thread(items, start, spec)
 
@@ -469,28 +470,22 @@ class Executor:
 
     # ---- Commands that turn the connection into a stream ----
 
-    def _take_same_subscriptions(
+    def _take_subscriptions(
         self, items: Sequence[ParsedRequest], start: int, spec: CommandSpec
     ) -> Iterator[Argv]:
         """Yield the commands after a SUBSCRIBE or the like that can share its commit."""
-        first = cast("Argv", items[start])
-        if spec.name not in pubsub_commands.SUBSCRIPTION_KINDS or len(first) == 1:
-            return
-        for item in items[start + 1 : start + SUBSCRIBE_GROUP_MAX]:
-            if isinstance(item, KVError) or len(item) == 1 or _find_spec(item) is not spec:
+        names = pubsub_commands.SUBSCRIPTION_KINDS
+        for item in items[start + 1 : start + SUBSCRIBE_GROUP_MAX] if spec.name in names else ():
+            found = admission.admit(self._client, item)
+            if isinstance(found, KVError) or found.name not in names:
                 return
-            if admission.admit(self._client, item) is not spec:
-                return
-            yield item
+            yield cast("Argv", item)
 
-    def _subscribe(
-        self, handler: Callable[[Client, Argv], Reply], group: Sequence[Argv]
-    ) -> Iterable[Encoded]:
-        """Run commands such as SUBSCRIBE as one command. The replies are sent as push messages."""
-        argv = [group[0][0], *(arg for each in group for arg in each[1:])]
+    def _subscribe(self, handler: Callable[..., Reply], group: Sequence[Argv]) -> Iterable[Encoded]:
+        """Run commands such as SUBSCRIBE together. The replies are sent as push messages."""
         if (
             self._client.wire_protocol == "lines"
-            and "resp" in (spec := registry.lookup(argv)).flags
+            and "resp" in (spec := registry.lookup(group[0])).flags
         ):
             text = f"{spec.name} needs Redis' protocol: use redis-cli"
             yield from self._reject(group, BadRequestError(text))
@@ -499,18 +494,22 @@ class Executor:
 
         def subscribe() -> None:
             self._prepare_for_pushes()
-            handler(self._client, argv)
+            handler(self._client, *group)
             self._service.access.check_subscriptions(self._client)
 
         error = self.runner.run_with_retry(subscribe, needs_primary=False)
-        if isinstance(error, TooLargeError) and len(group) > 1:
-            for each in group:  # Only some of the commands may be too large.
-                yield from self._subscribe(handler, [each])
-        elif error:
-            yield from self._reject(group, error)
-        else:
-            for each in group:
-                request_stats.record_local_command(self._client, each, None)
+        for argv in group:
+            if error is None:
+                request_stats.record_local_command(self._client, argv, None)
+            # Only some of the commands may be too large, and an UNSUBSCRIBE is never refused for
+            # the sake of a SUBSCRIBE.
+            elif len(group) > 1 and (
+                isinstance(error, TooLargeError)
+                or not pubsub_commands.parse_subscription_request(argv).is_subscribe
+            ):
+                yield from self._subscribe(handler, [argv])
+            else:
+                yield from self._reject([argv], error)
 
     def _prepare_for_pushes(self) -> None:
         """Open the output buffer, through which a subscribing client gets its messages.

@@ -16,7 +16,7 @@ import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from kvstore.errors import TooLargeError
 from kvstore.protocol.glob_patterns import Matcher, compile_glob, glob_match, needs_regex
@@ -61,6 +61,14 @@ class Subscriber(Protocol):
 
     def push(self, message: bytes) -> None:
         """Queue a message without blocking."""
+
+
+class SubscriptionRequest(NamedTuple):
+    """A client's SUBSCRIBE or UNSUBSCRIBE, of any kind."""
+
+    is_subscribe: bool
+    kind: SubscriptionKind
+    names: Sequence[bytes]  # An UNSUBSCRIBE without names ends all subscriptions of its kind.
 
 
 Message = tuple[SubscriptionKind, bytes, bytes]  # (kind, channel, payload)
@@ -127,22 +135,53 @@ class PubSub:
         patterns = (name for kind, name in subscriptions if kind is SubscriptionKind.PATTERN)
         return {name: compile_glob(name) for name in patterns}
 
-    def subscribe(
+    def execute(
         self,
         subscriber: Subscriber,
-        subscriptions: Sequence[Subscription],
+        requests: Sequence[SubscriptionRequest],
         compiled: Mapping[bytes, Matcher],
+        position: bytes = b"",
     ) -> None:
-        """Add subscriptions that ``prepare`` has checked, and send a confirmation of each."""
+        """Begin and end subscriptions in this order, and send a confirmation of each.
+
+        ``prepare`` must have checked the new ones. ``position`` is sent first. A client forgets it
+        with its last subscription, so it is sent again before the next one.
+        """
         with self._lock:
             self.flush()
-            confirmations = []
-            for kind, name in subscriptions:
-                self._add_subscription(subscriber, kind, name, compiled)
-                confirmations.append(
-                    self._encode_confirmation(subscriber, kind, b"subscribe", name)
-                )
-            self.push(subscriber, b"".join(confirmations))
+            frames: list[bytes] = []
+            for is_subscribe, kind, names in requests:
+                if not frames or subscriber not in self._names:
+                    frames.append(position)
+                action = b"subscribe" if is_subscribe else b"unsubscribe"
+                for name in names or (*self.list_names(subscriber, kind),) or (None,):
+                    if name is not None and is_subscribe:
+                        self._add_subscription(subscriber, kind, name, compiled)
+                    elif name is not None:
+                        self._remove_subscription(subscriber, kind, name)
+                    frames.append(self._encode_confirmation(subscriber, kind, action, name))
+            self.push(subscriber, b"".join(frames))
+
+    def list_ended(
+        self, subscriber: Subscriber, requests: Sequence[SubscriptionRequest]
+    ) -> list[Subscription]:
+        """Return the subscriptions that the client has or begins, and lacks after the requests."""
+        begun: dict[SubscriptionKind, dict[bytes, None]] = {kind: {} for kind in SubscriptionKind}
+        ended: dict[Subscription, None] = {}
+        # The kinds of which an UNSUBSCRIBE without names has ended all earlier subscriptions.
+        emptied: set[SubscriptionKind] = set()
+        for is_subscribe, kind, names in requests:
+            own = () if kind in emptied else self.list_names(subscriber, kind)
+            for name in names or (*own, *begun[kind]):
+                if is_subscribe:
+                    begun[kind][name] = None
+                    ended.pop((kind, name), None)
+                elif name in own or name in begun[kind]:
+                    begun[kind].pop(name, None)
+                    ended[kind, name] = None
+            if not names:
+                emptied.add(kind)
+        return [*ended]
 
     def _add_subscription(
         self,
@@ -158,21 +197,6 @@ class PubSub:
             own[kind][name] = None
             self._names_bytes[subscriber] += _weigh(kind, name)
         self._listeners[kind].setdefault(name, {})[subscriber] = None
-
-    def unsubscribe(
-        self, subscriber: Subscriber, kind: SubscriptionKind, names: Sequence[bytes] = ()
-    ) -> None:
-        """Unsubscribe from the names, or from all of this kind, confirming each with a push."""
-        with self._lock:
-            self.flush()
-            confirmations = []
-            for name in names or (*self.list_names(subscriber, kind),) or (None,):
-                if name is not None:
-                    self._remove_subscription(subscriber, kind, name)
-                confirmations.append(
-                    self._encode_confirmation(subscriber, kind, b"unsubscribe", name)
-                )
-            self.push(subscriber, b"".join(confirmations))
 
     def remove_subscriber(self, subscriber: Subscriber) -> None:
         """Drop all of a client's subscriptions without confirmations."""

@@ -6,7 +6,8 @@ so thousands of clients that subscribe or leave at once need few log entries.
 Rule 2: a command is repeated until it is committed or withdrawn. That is safe, because the table
 ignores duplicates (``kvstore/store/state/subscriptions.py``).
 
-Rule 3: a subscriber has at most one command in the queue, which bounds the queue's size.
+Rule 3: a subscriber has at most one change in the queue, which bounds the queue's size. A change
+is one command, or two if it both adds and removes subscriptions.
 
 On the primary, this module also drops the subscribers of processes that are gone. Any thread.
 """
@@ -28,7 +29,7 @@ from raft.core.limits import SHARED_ENTRY_BYTES_MAX
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
 
-PROPOSED_COMMANDS_MAX: Final = 1000
+PROPOSED_CHANGES_MAX: Final = 1000
 # After its connection has ended, a resumable subscriber stays in the table for this long, so that
 # it can continue at another node. PUBLISH counts it meanwhile. A failover prolongs this.
 LINGER_S: Final = 5.0
@@ -56,7 +57,7 @@ class SubscriberProposals:
         # Guards the three fields below. Nothing else is locked while it is held.
         self._lock = threading.Lock()
         # The commands that are not known to be committed, by subscriber id and attempt.
-        self._queue: dict[tuple[bytes, int], SubscriberCommand] = {}
+        self._queue: dict[tuple[bytes, int], Sequence[SubscriberCommand]] = {}
         self._is_busy = False  # A proposal is scheduled or in flight.
         self._lingering: deque[tuple[float, bytes, int]] = deque()  # (since, id, attempt)
         # Only ``cron`` uses the next three fields.
@@ -68,10 +69,10 @@ class SubscriberProposals:
     def is_empty(self) -> bool:
         return not self._queue
 
-    def submit(self, command: SubscriberCommand) -> None:
-        """Queue a command, in place of any earlier one of the same subscriber and attempt."""
+    def submit(self, *commands: SubscriberCommand) -> None:
+        """Queue one subscriber's commands, in place of any earlier ones of the same attempt."""
         with self._lock:
-            self._queue[command.id, command.attempt] = command
+            self._queue[commands[0].id, commands[0].attempt] = commands
         self._schedule()
 
     def drop(self, id_: bytes, attempt: int, *, lingers: bool = False) -> None:
@@ -115,7 +116,8 @@ class SubscriberProposals:
         with self._lock:
             self._is_busy, self.last_error = False, error
             for command in commands if error is None else ():
-                if self._queue.get(key := (command.id, command.attempt)) is command:
+                queued = self._queue.get(key := (command.id, command.attempt))
+                if queued and queued[-1] is command:
                     del self._queue[key]
         if isinstance(error, NoSpaceError):
             self.on_full_disk(commands)
@@ -162,12 +164,13 @@ class SubscriberProposals:
                     self.drop(id_, row.attempt)
 
 
-def _take_batch(queued: Iterable[SubscriberCommand]) -> list[SubscriberCommand]:
-    """Return the first commands, up to the one whose names fill a log entry or a step of work."""
-    batch, size_bytes = [], 0
-    for command in islice(queued, PROPOSED_COMMANDS_MAX):
-        batch.append(command)
-        size_bytes += sum(starmap(weigh_compilation, command.subscriptions))
+def _take_batch(queued: Iterable[Sequence[SubscriberCommand]]) -> list[SubscriberCommand]:
+    """Return the first changes, up to the one whose names fill a log entry or a step of work."""
+    batch: list[SubscriberCommand] = []
+    size_bytes = 0
+    for commands in islice(queued, PROPOSED_CHANGES_MAX):
+        batch += commands
+        size_bytes += sum(sum(starmap(weigh_compilation, c.subscriptions)) for c in commands)
         if size_bytes >= SHARED_ENTRY_BYTES_MAX:
             break
     return batch

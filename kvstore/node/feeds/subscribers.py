@@ -4,7 +4,8 @@ Every node applies the same messages in the same order. So what a subscriber get
 places in the log: where it has subscribed, and where it has unsubscribed.
 
 Rule 1: a subscription begins when this node applies its SUBSCRIBER command
-(``kvstore/store/state/subscriptions.py``). The confirmation is pushed at that moment.
+(``kvstore/store/state/subscriptions.py``). The confirmation is pushed at that moment. The
+SUBSCRIBEs and UNSUBSCRIBEs that a client has sent in a row share that place, and so one commit.
 
 Rule 2: a subscriber whose connection is open has missed nothing. This node closes it after a
 snapshot, or when the table has lost the subscriber or given it to another connection.
@@ -38,7 +39,7 @@ from kvstore.errors import (
     from_raft,
 )
 from kvstore.node.feeds.message_backlog import MessageBacklog
-from kvstore.node.feeds.pubsub import Message, PubSub, Subscriber
+from kvstore.node.feeds.pubsub import Message, PubSub, Subscriber, SubscriptionRequest
 from kvstore.node.feeds.subscriber_proposals import SubscriberProposals
 from kvstore.node.persistence.state_machine import StoreMachine
 from kvstore.protocol.glob_patterns import Matcher
@@ -96,11 +97,14 @@ class Position(NamedTuple):
 
 @dataclass(eq=False)
 class _Change:
-    """A client's request that waits for its place in the log."""
+    """A client's requests that wait for their place in the log."""
 
-    action: Action  # ADD, REMOVE, or TAKE for a subscriber that resumes
-    subscriptions: Sequence[Subscription]
-    matchers: Mapping[bytes, Matcher] = field(default_factory=dict)
+    # REMOVE if no request subscribes, TAKE for a subscriber that resumes, and otherwise ADD.
+    action: Action
+    added: Sequence[Subscription]
+    matchers: Mapping[bytes, Matcher]
+    requests: Sequence[SubscriptionRequest] = ()
+    removed: Sequence[Subscription] = ()  # These may be among ``added`` too.
     next_index: int = 0  # for TAKE: the replay begins with this entry
     skipped_count: int = 0  # for TAKE: the client has read this many messages of the replay
     error: KVError | None = None
@@ -155,10 +159,11 @@ class Subscribers(ApplyObserver):
 
     # ---- A client's thread ----
 
-    def needs_log(self, client: Subscriber, names: Iterable[bytes]) -> bool:
-        """Whether a subscription to these names belongs in the table."""
+    def needs_log(self, client: Subscriber, requests: Sequence[SubscriptionRequest]) -> bool:
+        """Whether these requests begin a subscription that belongs in the table."""
+        names = [name for each in requests if each.is_subscribe for name in each.names]
         is_local = not (client.wants_positions or client in self._by_client)
-        return not (is_local and all(map(_LOCAL_NAME.fullmatch, names)))
+        return bool(names) and not (is_local and all(map(_LOCAL_NAME.fullmatch, names)))
 
     @property
     def has_table(self) -> bool:
@@ -173,25 +178,33 @@ class Subscribers(ApplyObserver):
         """Whether the client gets its messages from the log, so that an outage only delays them."""
         return client in self._by_client
 
-    def subscribe(
+    def execute(
         self,
         client: Subscriber,
-        subscriptions: Sequence[Subscription],
+        requests: Sequence[SubscriptionRequest],
         check_permissions: Callable[[], None],
+        *,
+        needs_log: bool,
     ) -> None:
-        """Add subscriptions, and wait until they are confirmed. Raises KVError.
+        """Begin and end subscriptions, and wait until all is confirmed. Raises KVError.
 
-        ``check_permissions`` is called once ``list_subscriptions`` has the new ones.
+        ``check_permissions`` is called once ``list_subscriptions`` has the new ones. Without
+        ``needs_log``, the log is used only to end a subscription that is in the table.
         """
-        change = _Change(Action.ADD, subscriptions, self.pubsub.prepare(client, subscriptions))
+        added = [(r.kind, name) for r in requests if r.is_subscribe for name in r.names]
+        matchers = self.pubsub.prepare(client, added)
         with self._lock:
-            if not self.has_table:
-                self.pubsub.subscribe(client, subscriptions, change.matchers)
-                self._unlogged[client] = None
+            registration = self._by_client.get(client)
+            removed = self.pubsub.list_ended(client, requests)
+            if not (self.has_table if needs_log else registration and removed):
+                self.pubsub.execute(client, requests, matchers)
+                if needs_log:
+                    self._unlogged[client] = None
                 return
-            reserved_bytes = self._reserve_room(client, subscriptions)
-            registration = self._by_client.get(client) or self._register(client)
-            registration.change = change
+            reserved_bytes = self._reserve_room(client, added)
+            registration = registration or self._register(client)
+            action = Action.ADD if added else Action.REMOVE
+            change = registration.change = _Change(action, added, matchers, requests, removed)
         try:
             check_permissions()
             self._commit(registration, change)
@@ -214,20 +227,6 @@ class Subscribers(ApplyObserver):
             )
         self._pending_bytes += added_bytes
         return added_bytes
-
-    def unsubscribe(
-        self, client: Subscriber, kind: SubscriptionKind, names: Sequence[bytes]
-    ) -> None:
-        """End these subscriptions, or all of this kind, and wait until that is confirmed."""
-        with self._lock:
-            own = self.pubsub.list_names(client, kind)
-            registration = self._by_client.get(client)
-            if registration is None or not any(name in own for name in names or own):
-                self.pubsub.unsubscribe(client, kind, names)
-                return
-            change = _Change(Action.REMOVE, [(kind, name) for name in names or own])
-            registration.change = change
-        self._commit(registration, change)
 
     def resume(
         self,
@@ -292,22 +291,23 @@ class Subscribers(ApplyObserver):
         return True
 
     def _submit(self, registration: _Registration) -> None:
-        """Queue the command that makes the table agree with the client and its change."""
-        client, change = registration.client, registration.change
-        if change is not None and (registration.is_in_table or change.action is Action.TAKE):
-            action, subscriptions = change.action, change.subscriptions
-        else:
-            action, subscriptions = Action.SET, self.list_subscriptions(client)
-            if change is not None and change.action is Action.REMOVE:
-                removed = set(change.subscriptions)
-                subscriptions = [each for each in subscriptions if each not in removed]
-        registration.serial += 1
+        """Queue the commands that make the table agree with the client and its change."""
+        change = registration.change
+        steps: list[tuple[Action, Sequence[Subscription]]] = []
+        if change is None or not (registration.is_in_table or change.action is Action.TAKE):
+            steps.append((Action.SET, self.list_subscriptions(registration.client)))
+        elif change.added:
+            steps.append((change.action, change.added))
+        if change is not None and change.removed:
+            steps.append((Action.REMOVE, change.removed))
         registration.is_in_table = False
-        version = registration.id, registration.attempt, registration.serial
         owner, is_resumable = self.proposals.owner, registration.is_resumable
-        self.proposals.submit(
-            SubscriberCommand(action, *version, owner, is_resumable, subscriptions)
-        )
+        commands = []
+        for action, subscriptions in steps:
+            registration.serial += 1
+            version = registration.id, registration.attempt, registration.serial
+            commands.append(SubscriberCommand(action, *version, owner, is_resumable, subscriptions))
+        self.proposals.submit(*commands)
 
     def _wake_waiters(self, commands: Iterable[SubscriberCommand]) -> None:
         """Make the clients of these commands give up at once."""
@@ -331,7 +331,7 @@ class Subscribers(ApplyObserver):
             # The client's count includes messages that a replay would now leave out.
             if client in self._resumable and not self._send_position_or_close(registration):
                 return
-            self._confirm_removal(client, change)
+            self.pubsub.execute(client, change.requests, change.matchers)
         else:
             error = self.proposals.last_error
             change.error = (
@@ -352,9 +352,7 @@ class Subscribers(ApplyObserver):
             ]
             registration = self._by_client.get(client)
             change = registration.change if registration else None
-            if change is not None and change.action is not Action.REMOVE:
-                own += change.subscriptions
-            return own
+            return own if change is None else [*own, *change.added]
 
     def remove(self, client: Subscriber, *, may_resume: bool) -> None:
         """End all of a client's subscriptions, without confirmations and without waiting."""
@@ -466,22 +464,19 @@ class Subscribers(ApplyObserver):
         registration.is_in_table, registration.change = True, None
         if change is not None and change.action is Action.TAKE:
             change.error = self._replay(client, change, row)
+        position = b""
         if registration.is_resumable and (change is None or change.error is None):
-            self.pubsub.push(client, Position(registration.secret, index).encode_frame())
+            position = Position(registration.secret, index).encode_frame()
             self._resumable[client] = registration
+        if change is not None and change.requests:
+            self.pubsub.execute(client, change.requests, change.matchers, position)
+        elif position:
+            self.pubsub.push(client, position)
         if change is None:
             return
-        if change.action is Action.ADD:
-            self.pubsub.subscribe(client, change.subscriptions, change.matchers)
-        elif change.action is Action.REMOVE:
-            self._confirm_removal(client, change)
         if not self.pubsub.is_subscribed(client):
             self._unregister(registration, lingers=True)
         change.done.set()
-
-    def _confirm_removal(self, client: Subscriber, change: _Change) -> None:
-        names = [name for _, name in change.subscriptions]
-        self.pubsub.unsubscribe(client, change.subscriptions[0][0], names)
 
     def _replay(
         self, client: Subscriber, change: _Change, row: SubscriberRow | None
@@ -489,10 +484,10 @@ class Subscribers(ApplyObserver):
         """Subscribe a client that resumes, and send it what it has missed. Return any refusal."""
         if row is None or row.owner != self.proposals.owner or change.next_index < row.first_index:
             return _gone("does not know this subscriber")
-        names = [name for _, name in change.subscriptions]
+        names = [name for _, name in change.added]
         missed = self.backlog.list_from(change.next_index, names, change.matchers.values())
         if missed is None or not self.pubsub.attach(
-            client, change.subscriptions, change.matchers, OK_LINE, missed, change.skipped_count
+            client, change.added, change.matchers, OK_LINE, missed, change.skipped_count
         ):
             return _gone("lacks the messages since this position")
         return None

@@ -12,6 +12,7 @@ from typing import Final, Protocol, cast
 
 from kvstore.errors import BadRequestError, ChangesGoneError
 from kvstore.node.client_state.client import Client
+from kvstore.node.feeds.pubsub import SubscriptionRequest
 from kvstore.node.feeds.subscribers import Position
 from kvstore.node.feeds.tracking.invalidation_messages import CHANNEL as INVALIDATION_CHANNEL
 from kvstore.node.peers.cluster_query import ClusterQuery
@@ -42,36 +43,33 @@ class Caller(Protocol):
     def service(self) -> Service: ...
 
 
-@handles("SUBSCRIBE")
-@handles("PSUBSCRIBE")
-@handles("SSUBSCRIBE")
-def _subscribe(client: Client, argv: Argv) -> Reply:
-    service, kind = client.service, SUBSCRIPTION_KINDS[command_name(argv[0])]
-    feeds, subscriptions = service.feeds, [(kind, name) for name in argv[1:]]
+def parse_subscription_request(argv: Argv) -> SubscriptionRequest:
+    name = command_name(argv[0])
+    return SubscriptionRequest("UNSUBSCRIBE" not in name, SUBSCRIPTION_KINDS[name], argv[1:])
+
+
+def change_subscriptions(client: Client, *commands: Argv) -> Reply:
+    """Execute consecutive SUBSCRIBEs and UNSUBSCRIBEs of any kind, with one commit at most."""
+    service, requests = client.service, [*map(parse_subscription_request, commands)]
+    subscribers = service.feeds.subscribers
     # A witness has no data, and serves only Sentinel's clients.
-    if service.settings.witness or not feeds.subscribers.needs_log(client, argv[1:]):
-        feeds.pubsub.subscribe(client, subscriptions, feeds.pubsub.prepare(client, subscriptions))
-        return None
-    _catch_up_with_level(service)
+    needs_log = not service.settings.witness and subscribers.needs_log(client, requests)
+    if needs_log:
+        _catch_up_with_level(service)
     check = partial(service.access.check_subscriptions, client)
-    feeds.subscribers.subscribe(client, subscriptions, check)
+    subscribers.execute(client, requests, check, needs_log=needs_log)
     service.commit_waiters.renew()
     return None
+
+
+for _name in SUBSCRIPTION_KINDS:
+    handles(_name)(change_subscriptions)
 
 
 def _catch_up_with_level(service: Service) -> None:
     """Make sure that the cluster has no table of subscriptions, if this node knows of none."""
     if not service.feeds.subscribers.has_table:
         service.proposer.catch_up(forward_to_leader=True)
-
-
-@handles("UNSUBSCRIBE")
-@handles("PUNSUBSCRIBE")
-@handles("SUNSUBSCRIBE")
-def _unsubscribe(client: Client, argv: Argv) -> Reply:
-    kind = SUBSCRIPTION_KINDS[command_name(argv[0])]
-    client.service.feeds.subscribers.unsubscribe(client, kind, argv[1:])
-    return None
 
 
 def _require_new_subscriber(client: Client) -> None:

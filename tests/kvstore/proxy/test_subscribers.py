@@ -4,6 +4,7 @@ These tests run on the simulator, whose times are exact.
 """
 
 import asyncio
+import json
 import threading
 import time
 from contextlib import suppress
@@ -53,6 +54,34 @@ def test_subscriber_soon_continues_after_its_node_fails(driver, fault, wait_s_ma
     pubsub.close()
     time.sleep(0.1)
     assert publisher.publish("news", "to nobody") == 0
+
+
+@pytest.mark.parametrize("driver", ["proxy", "library"])
+@pytest.mark.parametrize("kills", [False, True])
+@simulated
+def test_subscription_commands_that_nobody_waits_for_share_commits(driver, kills) -> None:
+    """Celery sends them this way, one pair for each result that it drops."""
+    cluster = Cluster.found()
+    client = connect(cluster, driver)
+    node = lead_at_node_of(cluster, client)
+    other = kvstore.redis.Redis(*next(each for each in cluster.nodes if each is not node).address)
+    pubsub = client.pubsub()
+    pubsub.subscribe("first")
+    assert pubsub.get_message(timeout=5)["type"] == "subscribe"
+    first_index = json.loads(other.execute_command("STATUS"))["commit_index"]
+
+    expected = []
+    for number in range(200):
+        pubsub.execute_command("SUBSCRIBE", number), pubsub.execute_command("UNSUBSCRIBE", number)
+        expected += [[b"subscribe", b"%d" % number, 2], [b"unsubscribe", b"%d" % number, 1]]
+        if kills and number == 100:
+            node.kill()
+    pubsub.execute_command("SUBSCRIBE", "last")
+
+    assert [pubsub.parse_response() for _ in expected] == expected
+    assert pubsub.parse_response() == [b"subscribe", b"last", 2]
+    assert json.loads(other.execute_command("STATUS"))["commit_index"] - first_index < 20
+    assert [other.publish(each, "x") for each in ("first", 199, "last")] == [1, 0, 1]
 
 
 @pytest.mark.parametrize("driver", ["proxy", "library"])

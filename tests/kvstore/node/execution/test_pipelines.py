@@ -28,6 +28,7 @@ from kvstore.node.execution.executor import Executor
 from kvstore.node.execution.request import Request
 from kvstore.node.execution.retrying_runner import PRIMARY_WAIT_S
 from kvstore.node.execution.routing import choose_route
+from kvstore.node.feeds.pubsub import SubscriptionRequest
 from kvstore.node.service.service import Service
 from kvstore.protocol.replies import join_encoded
 from kvstore.protocol.resp import encode_request
@@ -412,7 +413,8 @@ def test_pipelined_publish_is_delivered_after_the_preceding_write_is_applied(
 ) -> None:
     found: list[Value | None] = []
     listener = Mock(protocol=2, push=lambda _: found.append(node.store.keys.get(b"a")))
-    server.service.feeds.pubsub.subscribe(listener, [(SubscriptionKind.CHANNEL, b"changes")], {})
+    request = SubscriptionRequest(True, SubscriptionKind.CHANNEL, [b"changes"])
+    server.service.feeds.pubsub.execute(listener, [request], {})
     before = len(node.entries)
     with connect(server) as client, client.makefile("rb") as replies:
         client.sendall(b"".join(requests("SET a 1", "PUBLISH changes a", "PING", "GET a") * 9))

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.errors import TooLargeError
 from kvstore.node.connections.listener import TCPServer
-from kvstore.node.feeds.pubsub import PubSub
+from kvstore.node.feeds.pubsub import PubSub, SubscriptionRequest
 from kvstore.protocol.keyless_command_checks import CHANNEL_BYTES_MAX
 from kvstore.protocol.subscription_kind import SubscriptionKind
 from tests.raft.support.clock import SteppedClock
@@ -36,7 +36,12 @@ def pubsub() -> PubSub:
 
 def subscribe(pubsub: PubSub, client: Any, kind: SubscriptionKind, names: list[bytes]) -> None:
     subscriptions = [(kind, name) for name in names]
-    pubsub.subscribe(client, subscriptions, pubsub.prepare(client, subscriptions))
+    compiled = pubsub.prepare(client, subscriptions)
+    pubsub.execute(client, [SubscriptionRequest(True, kind, names)], compiled)
+
+
+def unsubscribe(pubsub: PubSub, client: Any, kind: SubscriptionKind, names=()) -> None:
+    pubsub.execute(client, [SubscriptionRequest(False, kind, names)], {})
 
 
 def publish(
@@ -53,7 +58,7 @@ def test_client_receives_messages_only_while_it_is_subscribed(pubsub: PubSub) ->
     counts = [publish(pubsub, b"news", b"0")]
     subscribe(pubsub, listener, SubscriptionKind.CHANNEL, [b"news", b"weather"])
     counts.append(publish(pubsub, b"news", b"1"))
-    pubsub.unsubscribe(listener, SubscriptionKind.CHANNEL, [b"news"])
+    unsubscribe(pubsub, listener, SubscriptionKind.CHANNEL, [b"news"])
     counts.append(publish(pubsub, b"news", b"2"))
 
     assert counts == [0, 1, 0]
@@ -113,7 +118,7 @@ def test_removed_subscriber_leaves_no_subscriptions_behind(pubsub: PubSub) -> No
 
     assert not pubsub.is_subscribed(listener)
     assert [pubsub.names(kind) for kind in SubscriptionKind] == [[], [b"a"], []]
-    pubsub.unsubscribe(other, SubscriptionKind.PATTERN)
+    unsubscribe(pubsub, other, SubscriptionKind.PATTERN)
     assert publish(pubsub, b"a", b"x") == 0
 
 
@@ -134,7 +139,7 @@ def test_subscribe_is_refused_above_the_size_limit_for_channel_names(
     for _ in range(100):
         subscribe(pubsub, listener, SubscriptionKind.CHANNEL, [b"a"])
         subscribe(pubsub, listener, SubscriptionKind.PATTERN, [b"b"])
-        pubsub.unsubscribe(listener, SubscriptionKind.PATTERN, [b"b"])
+        unsubscribe(pubsub, listener, SubscriptionKind.PATTERN, [b"b"])
 
     with pytest.raises(TooLargeError):
         subscribe(

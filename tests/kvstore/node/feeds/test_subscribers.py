@@ -3,8 +3,10 @@
 Here one node is both the old and the new one.
 """
 
+import random
 import socket
 from contextlib import ExitStack
+from itertools import takewhile
 from unittest.mock import Mock
 
 import pytest
@@ -146,6 +148,67 @@ def test_pipelined_subscribes_share_a_log_entry(dial, node):
     assert [first, second] == [[b"subscribe", b"a", 1], [b"subscribe", b"b", 2]]
     assert third.startswith("NOPERM")
     assert len(node.entries) == 1
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_any_mix_of_subscription_commands_shares_a_log_entry_and_acts_as_one_by_one(
+    dial, node, seed
+):
+    rng = random.Random(seed)
+    lines = []
+    for _ in range(rng.randint(2, 25)):
+        kind, is_subscribe = rng.choice(["", "", "P", "S"]), rng.random() < 0.5
+        names = rng.sample("abcd", rng.randint(is_subscribe, 2))
+        lines.append(" ".join([f"{kind}{'' if is_subscribe else 'UN'}SUBSCRIBE", *names]))
+    publisher = dial(is_plain=True)
+
+    def run(*pipelines: list[str]) -> tuple:
+        """Return the client's frames, what PUBLISH counts for it, and the entries of the changes."""
+        app, frames = dial("SUBSCRIBE a", "PSUBSCRIBE b", is_plain=True), []
+        node.entries.clear()
+        for pipeline in pipelines:
+            app.send(*pipeline, "PING end")
+            frames += takewhile(
+                lambda each: each not in (b"end", [b"pong", b"end"]), iter(app.read, 0)
+            )
+        entries_count = len(node.entries)
+        counts = publisher.ask_all(*(f"{s}PUBLISH {c} x" for s in ("", "S") for c in "abcd"))
+        app.send("RESET")
+        frames += iter(app.read, b"RESET")
+        return frames, counts, entries_count
+
+    *together, entries_count = run(lines)
+    *one_by_one, _ = run(*([line] for line in lines))
+
+    assert together == one_by_one
+    assert entries_count <= 1
+
+
+def test_unsubscribe_is_confirmed_although_a_full_disk_refuses_the_subscribes_around_it(
+    dial, node, monkeypatch
+):
+    app = dial("SUBSCRIBE a", "SUBSCRIBE b", is_plain=True)
+    monkeypatch.setattr(node, "propose_later", Mock(side_effect=NoSpaceError("the disk is full")))
+
+    first, second, third = app.ask_all("SUBSCRIBE c", "UNSUBSCRIBE a", "SUBSCRIBE d")
+
+    assert "the disk is full" in first
+    assert second == [b"unsubscribe", b"a", 1]
+    assert third == first
+
+
+def test_subscriber_that_ends_its_last_subscription_and_begins_another_gets_a_position(dial):
+    app = dial("ONCE POSITIONS")
+    subscribe(app, "SUBSCRIBE a")
+
+    app.send("UNSUBSCRIBE a", "SUBSCRIBE b")
+    _, ended, position, begun = (app.read() for _ in range(4))
+    count_at(dial(is_plain=True), "b")
+    successor = dial()
+
+    assert [ended, begun] == [[b"unsubscribe", b"a", 0], [b"subscribe", b"b", 1]]
+    assert successor.ask(f"ONCE RESUBSCRIBE {position_in(position)} 0 1 SUBSCRIBE b") == b"OK"
+    assert rest_of(successor)[0] == [b"message", b"b", b"x"]
 
 
 def test_subscribers_that_leave_together_share_log_entries(server, dial, node, monkeypatch):

@@ -34,6 +34,9 @@ LARGE_BYTES = 4000
 # After a burst, a slow subscriber pauses for SLOW_PAUSE_S per large message, for up to SLOW_FOR_S.
 SLOW_PAUSE_S, SLOW_FOR_S = 10.0, 80.0
 DELIVERY_S_MAX = 5.0
+# After this many messages, a subscriber changes some other subscriptions without waiting.
+MESSAGES_BETWEEN_CHANGES = 10
+_OTHER_SUBSCRIPTIONS = "SUBSCRIBE", "UNSUBSCRIBE", "PSUBSCRIBE", "PUNSUBSCRIBE"
 _COMMANDS = ("SUBSCRIBE", "PUBLISH"), ("PSUBSCRIBE", "PUBLISH"), ("SSUBSCRIBE", "SPUBLISH")
 # Each message is also appended to a list, in the same script or transaction.
 _APPEND_AND_PUBLISH = "redis.call('RPUSH', KEYS[1], ARGV[3]) return redis.call(unpack(ARGV))"
@@ -193,9 +196,18 @@ class Subscribers(Workload):
         with client.connect_bare() as connection:
             connection.call("HELLO", client.protocol)
             connection.send(self._subscribe, self.name)
-            while not isinstance(message := connection.read(), Error):
-                yield message[-1] if message[0].endswith(b"message") else None
-            raise ConnectionError(message)
+            if isinstance(confirmation := connection.read(), Error):
+                raise ConnectionError(confirmation)
+            yield None
+            for number in count(1):
+                # An error is the reply to one of the other subscriptions below.
+                while isinstance(frame := connection.read(), Error) or b"subscribe" in frame[0]:
+                    pass
+                yield frame[-1]
+                if number % MESSAGES_BETWEEN_CHANGES == 0:
+                    for _ in range(self.rng.randint(1, 6)):
+                        command = self.rng.choice(_OTHER_SUBSCRIPTIONS)
+                        connection.send(command, f"other{self.rng.randrange(2)}")
 
     def _read_by_library(self, client: Client) -> Iterator[bytes | None]:
         with closing(client.open_redis().pubsub()) as pubsub:
