@@ -13,27 +13,16 @@ import hashlib
 import os
 import sys
 from collections.abc import Callable, Sequence
-from importlib.util import find_spec
 from typing import Any, Final, NamedTuple
 
 from kvstore.errors import KVError
+from kvstore.node.scripts.worker_protocol import ScriptBatchHeader
 from kvstore.protocol.replies import Argv, Reply
+from kvstore.store.commands.dispatch import COMMAND_FUNCTIONS
+from kvstore.store.data.engine.keyspace import Keyspace
+from kvstore.store.state.entry_payload import NO_ENVELOPE, encode_batch, encode_payload
+from kvstore.store.state.store import KeyValueStore
 from kvstore.version import PROGRAM
-
-# The last release has no packages ``store`` and ``node``.
-HAS_STORE_PACKAGE: Final = find_spec("kvstore.store") is not None
-if HAS_STORE_PACKAGE:
-    from kvstore.node.scripts.worker_protocol import ScriptBatchHeader
-    from kvstore.store.commands.dispatch import COMMAND_FUNCTIONS
-    from kvstore.store.data.engine.keyspace import Keyspace
-    from kvstore.store.state.entry_payload import NO_ENVELOPE, encode_batch, encode_payload
-    from kvstore.store.state.store import KeyValueStore
-else:
-    from kvstore.commands.dispatch import COMMAND_FUNCTIONS
-    from kvstore.data.engine.keyspace import Keyspace
-    from kvstore.scripts.worker_protocol import ScriptBatchHeader
-    from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch, encode_payload
-    from kvstore.state.store import KeyValueStore
 
 COUNT: Final = 500  # of each operation
 WARM_UP: Final = 100  # operations, in which CPython specializes its bytecode
@@ -183,10 +172,7 @@ def call_from_script() -> None:
     """Make COUNT calls between marks. Their commands are stubs for the rest of the process."""
     COMMAND_FUNCTIONS.update({name: _stub(name) for name in _STUB_REPLIES})  # type: ignore[attr-defined]
     # The runner is imported only now, because it may copy the functions.
-    if HAS_STORE_PACKAGE:
-        from kvstore.node.scripts.runner import ScriptRunner
-    else:
-        from kvstore.scripts.runner import ScriptRunner
+    from kvstore.node.scripts.runner import ScriptRunner
 
     def query_server(query: Sequence[Argv]) -> Sequence[Argv]:
         raise AssertionError(f"a command ran in place of its stub, and asked for {query}")

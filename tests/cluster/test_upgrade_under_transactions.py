@@ -1,4 +1,4 @@
-"""Optimistic transactions lose no update while a cluster of the last release is upgraded."""
+"""Optimistic transactions lose no update while a cluster is upgraded."""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -14,10 +14,11 @@ from redis import WatchError
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.redis import Redis
 from kvstore.version import PROGRAM
-from tests.raft.support.released import LAST_RELEASE, RELEASED
+from tests.raft.support.released import LAST_RELEASE, RELEASED, sampled
 from tests.support.processes.cluster import STEADY_TIMERS, Cluster
-from tests.support.processes.older_server import older_program
+from tests.support.processes.older_server import LAST_OF_THE_LEVEL_BEFORE, older_program
 
+VERSIONS: Final = [*dict.fromkeys((LAST_OF_THE_LEVEL_BEFORE, LAST_RELEASE))]
 FAILOVER_S: Final = 120.0  # This is longer than any outage.
 PAUSE_S: Final = 0.01  # A client pauses between its requests, so that the others also get a turn.
 SCRIPT: Final = "return redis.call('SET', KEYS[1], ARGV[1])"
@@ -109,15 +110,18 @@ def await_level(cluster: Cluster, level: int) -> None:
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_watched_increments_count_once_each_during_a_rolling_upgrade(tmp_path: Path) -> None:
+@pytest.mark.parametrize("version", sampled(VERSIONS, in_ci=VERSIONS[:1]))
+def test_watched_increments_count_once_each_during_a_rolling_upgrade(
+    tmp_path: Path, version: str
+) -> None:
     """Clients use every node, under primaries of both versions, and while the level rises."""
-    older = older_program(tmp_path / "older", LAST_RELEASE)
+    older = older_program(tmp_path / "older", version)
     with Cluster(*STEADY_TIMERS, server_script=older) as cluster:
         clients = Incrementers(cluster)
         cluster.run_program(SERVER_SCRIPT)
         for node_id in cluster.node_ids:
             is_last = node_id == cluster.node_ids[-1]
-            level = PROGRAM.level if is_last else RELEASED[LAST_RELEASE].level
+            level = PROGRAM.level if is_last else RELEASED[version].level
             with clients.run():
                 clients.await_more()
                 cluster.kill(node_id)

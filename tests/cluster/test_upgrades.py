@@ -22,7 +22,12 @@ from kvstore.protocol.resp import encode_request
 from kvstore.version import OLDEST_PEER, PROGRAM
 from tests.raft.support.released import LAST_RELEASE, RELEASED, sampled
 from tests.support.processes.cluster import SHORT_TIMERS, STEADY_TIMERS, Cluster
-from tests.support.processes.older_server import PEERS, TOO_OLD, older_program
+from tests.support.processes.older_server import (
+    LAST_OF_THE_LEVEL_BEFORE,
+    PEERS,
+    TOO_OLD,
+    older_program,
+)
 from tests.support.program import copy_program
 
 LONG = "long " * 20_000  # Below level 6, a value this long is stored in one piece.
@@ -241,7 +246,7 @@ def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
             )
 
 
-@pytest.mark.parametrize("version", sampled(PEERS))
+@pytest.mark.parametrize("version", sampled(PEERS, in_ci=(LAST_OF_THE_LEVEL_BEFORE, LAST_RELEASE)))
 def test_pipelined_scripts_and_transactions_work_in_a_mixed_version_cluster(
     tmp_path: Path, version: str
 ) -> None:

@@ -7,6 +7,7 @@ from typing import Final
 from tests.raft.support.released import RELEASED
 
 COMMITS: Final = tuple(release.commit for release in RELEASED.values())
+OF_LEVEL_12: Final = tuple(each.commit for each in RELEASED.values() if each.level >= 12)
 
 
 def unpack(commit: str, directory: Path) -> float:

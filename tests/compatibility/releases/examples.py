@@ -22,7 +22,6 @@ RECIPES: Final = r"^docs/REDIS_PY.md python\n# \w+\.py"
 NOT_RUN_TODAY: Final = {
     r"^(README|docs/QUICKSTART)": "tests/project/test_readme.py runs them",
     RECIPES: "tests/compatibility/libraries/recipes runs them",
-    r"^docs/PROXY.md (python|javascript|ruby|php|go)\n": "tests/compatibility/libraries/test_proxy_examples.py runs them",
     r"^docs/LIBRARIES.md (?!python|\w+\n(\[cache|\$wg|PREFECT))": "test_library_examples.py runs them",
     r"^docs/LIBRARIES.md (ini|php)\n": "needs Gitea, MediaWiki or Prefect",
     r"^docs/(PRODUCTION|DISASTER_RECOVERY|CLUSTERING.md bash\n# On )": "tests/project/guides runs them",

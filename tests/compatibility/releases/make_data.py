@@ -3,8 +3,10 @@
     git worktree add ../earlier COMMIT
     python tests/compatibility/releases/make_data.py ../earlier COMMIT
 
-A single node gets the sample commands below. After it has saved its state, it gets ``LAST``, writes
-a backup, and is killed. So the directory has both a saved state and a log with later writes.
+A single node gets the sample commands below. After it has saved its state, it gets ``LAST``, and
+writes a backup, for which it saves again. Then it gets a few more writes, and is killed. So the
+directory has both a saved state and a log with later writes. A second backup comes from another
+node, which has a password.
 
 To record an earlier release again, use the script from the commit that added its data.
 """
@@ -13,17 +15,21 @@ import json
 import os
 import signal
 import socket
+import struct
 import subprocess
 import sys
 import tarfile
 import tempfile
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
 PORT: Final = 7391
 BACKUP: Final = "monday.kv"
+BACKUP_WITH_PASSWORD: Final = "tuesday.kv"
 SAVE_S: Final = 65  # Long enough for a node to save its state, which it does after a minute.
+RECORD_S: Final = 5  # Long enough for a primary to record that it has a password.
 
 # This module patches the node so that its saved state keeps a range tombstone. Normally a tombstone
 # is written only on a nearly full disk, and compaction removes it right after the save.
@@ -106,6 +112,30 @@ ACL SETUSER sidecar on nopass +once|proxy
 LEVEL_11: Final = """
 ACL SETUSER library on nopass +once|fence +once|script +once|scripts
 """
+# Level 12 adds these to the state: the file that a user was imported from, the swaps in the creation
+# log, and a consumer that was seen but never active.
+LEVEL_12: Final = """
+ACL SETUSER imported on nopass +versions +mrestore
+ACL LOAD /etc/users.acl digest - imported
+SELECT 6
+SET swapped 1
+SWAPDB 6 7
+SELECT 0
+XADD polled 1-1 field one
+XGROUP CREATE polled group $
+XREADGROUP GROUP group ada STREAMS polled >
+RPUSH popped taken left
+PEXPIREAT popped 4102444800000
+"""
+# These connections stay open, so that the state has their subscriptions, and a pop that its client
+# has not acknowledged. The second subscriber is resumable.
+OPEN_CONNECTIONS: Final = (
+    ("SUBSCRIBE news; PSUBSCRIBE n*",),
+    ("ONCE HELLO", "ONCE POSITIONS; SSUBSCRIBE news"),
+    ("ONCE HELLO", "ONCE BATCH 69 {batch} 1; BLPOP popped 0"),
+)
+# The argument of MRESTORE for the string "packed", and for a list with the element "a".
+PACKED: Final = struct.pack("<Q?I6sQ?I4s", 0, False, 6, b"packed", 0, True, 4, b"\1\1\1a")
 BATCH_SESSION: Final = b"68"
 SCRIPT: Final = b"return 'loaded'"
 # This is sent in RESP, because the text protocol can't carry a line break.
@@ -120,14 +150,16 @@ APPEND umlaut !
 SESSION DO {session} 2 1 INCRBY visits 8
 SET session {session}
 """
+# The log has this pipeline's reads between its writes.
+LAST_PIPELINE: Final = "INCR piped; GET piped; PUBLISH news hello; VERSIONS piped; INCR piped"
 
 
 def main(program: str, commit: str) -> None:
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as connections:
         data = Path(folder, "data")
         Path(folder, "sitecustomize.py").write_text(SITECUSTOMIZE)
 
-        def manage(*arguments: str) -> None:
+        def manage(*arguments: str, data: Path = data) -> None:
             command = [sys.executable, f"{program}/cluster_manager.py", f"--data-dir={data}"]
             environ = {**os.environ, "HOME": folder, "KV_DATABASES": "20"}
             environ["PYTHONPATH"] = os.pathsep.join((folder, os.path.abspath(program)))
@@ -139,19 +171,34 @@ def main(program: str, commit: str) -> None:
             session = send_lines(
                 FIRST + NEWER + COLLECTIONS + LEVEL_7 + LEVEL_8 + LEVEL_9 + LEVEL_10 + LEVEL_11
             )
+            send_lines(LEVEL_12)
             send(b"FUNCTION", b"LOAD", LIBRARY)
             send(b"SCRIPT", b"LOAD", SCRIPT)
             send_batch()
             time.sleep(SAVE_S)
             send_lines(LAST, session)
+            for pipelines in OPEN_CONNECTIONS:
+                connections.enter_context(send_pipelines(*pipelines))
+            send_lines("PEXPIREAT popped 4102444800001")
             manage("backup", str(data / BACKUP))
+            send(b"MRESTORE", b"2", b"restored", b"restored list", PACKED)
+            send_pipelines(LAST_PIPELINE).close()
         finally:
             os.kill(int((data / "node1" / "lock").read_text()), signal.SIGKILL)
+        locked, password = Path(folder, "locked"), Path(folder, "password")
+        password.write_text("the password of this sample")
+        flags = "--nodes=1", f"--base-port={PORT}", "--", f"--password-file={password}"
+        manage("--action=start", *flags, data=locked)
+        try:
+            time.sleep(RECORD_S)
+            manage("backup", str(data / BACKUP_WITH_PASSWORD), data=locked)
+        finally:
+            manage("--action=stop", data=locked)
         # Keep this machine's temporary path out of the archive.
         for path in data.glob("node1/cluster-secret-path"):
             path.write_text(path.read_text().replace(folder, "/nonexistent"))
         with tarfile.open(Path(__file__).with_name(f"{commit}.tar.xz"), "w:xz") as packed:
-            for name in ("cluster.json", "node1", BACKUP):
+            for name in ("cluster.json", "node1", BACKUP, BACKUP_WITH_PASSWORD):
                 packed.add(data / name, name)
 
 
@@ -174,6 +221,18 @@ def send(*argv: bytes) -> None:
     with socket.create_connection(("127.0.0.1", PORT)) as sock:
         sock.sendall(encoded(*argv))
         sock.recv(1000)
+
+
+def send_pipelines(*pipelines: str) -> socket.socket:
+    """Send each pipeline in RESP, wait a second for its replies, and return the open connection."""
+    sock = socket.create_connection(("127.0.0.1", PORT))
+    for pipeline in pipelines:
+        lines = pipeline.format(batch=time.time_ns()).encode().split(b";")
+        sock.sendall(b"".join(encoded(*line.split()) for line in lines))
+        time.sleep(1)
+        replies = sock.recv(10_000)
+        assert b"\n-" not in b"\n" + replies, replies
+    return sock
 
 
 def send_batch() -> None:

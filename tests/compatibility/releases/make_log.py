@@ -73,7 +73,29 @@ BLOCKING_POPS: Final = {
 # What may happen to the key q, which has a TTL of 10 ms, before its popped element is put back.
 AFTER_POP: Final = (
     *("SET other 1", "DEL q", "FLUSHDB", "FLUSHALL", "SWAPDB 0 1", "RENAME q other", "SET q text"),
+    *("MOVE q 1", "PEXPIREAT q 1", "PEXPIRE q 5000 LT", "SET other 1; RENAME other q"),
+    "CLOCK 20; CLOCK 0",
     *("PERSIST q", "PEXPIRE q 5000", "DEL q; RPUSH q new", "; ".join(["INCR n"] * 10)),
+)
+# Requests whose replies or effects have changed with level 12, and the writes that prepare them.
+CHANGED_AT_LEVEL_12: Final = (
+    *("ZADD z 0.1 c 2 a 1e17 b 3 d", "ZINCRBY z 0.1 a", "ZSCORE z c", "ZRANK z a WITHSCORE"),
+    *("ZREVRANK z a WITHSCORE", "ZRANGEBYLEX z [a [c", "ZLEXCOUNT z (a +", "ZREMRANGEBYLEX z - (c"),
+    *("ZRANGESTORE d z + - BYLEX REV LIMIT 0 1", "BITCOUNT missing 0", "BITCOUNT missing a b"),
+    *("BITPOS missing 1 a", "RPUSH l a", "OBJECT ENCODING l", "SADD s a", "OBJECT ENCODING s"),
+    *("HSET h f 1 g 2", "HPEXPIRE h 1 FIELDS 1 f", "CAS h 0 text", "OBJECT ENCODING h"),
+    *("XADD x 1-1 f 1", "XADD x 2-1 f 2", "XADD x 3-1 f 3", "XDEL x 3-1", "XSETID x 2-5"),
+    *("XREAD STREAMS x +", "XGROUP CREATE x g 0", "XGROUP CREATECONSUMER x g idle"),
+    *("XREADGROUP GROUP g ada STREAMS x >", "XREADGROUP GROUP g ada STREAMS x >"),
+    *("XREADGROUP GROUP g polling STREAMS x >", "XREADGROUP GROUP g ada STREAMS x 0"),
+    *("XCLAIM x g bob 9000 1-1", "XCLAIM x g bob 0 1-1", "XAUTOCLAIM x g eve 9000 0"),
+    *("XAUTOCLAIM x g eve 0 0", "XINFO CONSUMERS x g", "XINFO STREAM x FULL", "DUMP x"),
+    *("COPY x y", "XINFO CONSUMERS y g", "SET gone 1 PXAT 1", "VERSIONS z missing x"),
+)
+# Subscriptions of each kind, as SUBSCRIBER encodes them. Some can get keyspace events.
+SUBSCRIPTIONS: Final = (
+    *(b":news", b":a b", b"p:n*", b"p:?ews", b"p:sport", b"s:news"),
+    *(b":__keyspace@0__:k", b"p:__key*", b"p:__keyevent@0__:*", b"s:__keyspace@0__:k"),
 )
 
 
@@ -395,12 +417,125 @@ def record_expiring_fields(store: Any, propose: Propose) -> None:
         run_lines(store, propose, "PURGE h")
 
 
+def record_forgotten_creations(store: Any, propose: Propose) -> None:
+    """Record transactions that watch a missing key while the creation log loses its oldest part."""
+    from kvstore.store.state.entry_payload import NO_ENVELOPE
+    from kvstore.store.state.transactions import Watched, encode_exec
+
+    def encode_watching() -> Args:
+        watched = Watched({(0, b"w"): 0}, store.watch_position)
+        return encode_exec([(NO_ENVELOPE, [b"INCR", b"committed"])], watched)
+
+    def encode_mset(count: int) -> Args:
+        return [b"MSET", *(b"%d" % number for number in range(count) for _ in range(2))]
+
+    propose([b"FLUSHALL"])
+    for count in (1000, 1001):  # SWAPDB records the keys of the smaller database only.
+        propose([b"FLUSHALL"], encode_mset(count))
+        transaction = encode_watching()
+        propose([b"SWAPDB", b"1", b"0"], [b"SWAPDB", b"1", b"0"], transaction)
+    transaction = encode_watching()
+    for _ in range(75):
+        propose([b"FLUSHALL"], encode_mset(1000), transaction)
+    transaction = encode_watching()
+    propose([b"RENEW", b"%d" % (store.revision + 10**6)])
+    propose(transaction, [b"FLUSHALL"])
+
+
 def record_races(store: Any, propose: Propose) -> None:
     """Record entries whose effect depends on what other clients or the clock did just before."""
     record_watches(store, propose)
+    record_forgotten_creations(store, propose)
     record_script_pipelines(store, propose)
     record_undone_pops(store, propose)
     record_expiring_fields(store, propose)
+
+
+def hash_replies(propose: Propose, session: int) -> Callable[[Args], None]:
+    """Return a function that applies a command in a new session, whose state holds the reply."""
+    from kvstore.store.state.entry_payload import Envelope
+
+    propose([b"SESSION", b"OPEN", b"%d" % session])
+    serials = itertools.count(1)
+
+    def propose_in_session(argv: Args) -> None:
+        serial = next(serials)
+        propose(argv, envelope=Envelope(session_tag=(session, serial, serial)))
+
+    return propose_in_session
+
+
+def record_changed_commands(propose: Propose) -> None:
+    """Record ``CHANGED_AT_LEVEL_12`` alone, in a session, and together as a pipeline or an EXEC."""
+    from kvstore.protocol.arguments import CAS_MARKER_PREFIX
+
+    commands = [line.encode().split() for line in CHANGED_AT_LEVEL_12]
+    for propose_one in (propose, hash_replies(propose, 3)):
+        propose([b"FLUSHALL"])
+        for argv in commands:
+            propose_one(argv)
+    for in_exec in (False, True):
+        propose([b"FLUSHALL"], *commands, in_exec=in_exec)
+    for marker in (CAS_MARKER_PREFIX + b"1", b"other"):  # Only the first pair shares a revision.
+        pair = [b"CAS", b"c", b"0", marker], [b"SET", b"c", b"1", b"IFEQ", marker, b"PX", b"900"]
+        propose([b"DEL", b"c"], *pair, in_exec=True)
+
+
+def record_subscriptions(store: Any, propose: Propose) -> None:
+    """Record random SUBSCRIBER commands, some late or repeated, and the messages between them."""
+    from kvstore.protocol.subscriber_command import Action
+    from kvstore.store.state.entry_payload import NO_ENVELOPE
+    from kvstore.store.state.transactions import encode_exec
+
+    rng, propose_in_session = random.Random(1), hash_replies(propose, 4)
+    messages = [b"PUBLISH", b"news", b"1"], [b"SPUBLISH", b"news", b"2"], [b"PUBLISH", b"n", b""]
+
+    def draw_command(step: int) -> Args:
+        number, action = rng.randrange(6), rng.choice((*Action, Action.ADD, Action.REMOVE))
+        version = b"%d" % (step // 40 + rng.randrange(2)), b"%d" % (step + rng.randrange(8))
+        is_resumable = b"%d" % (number % 2 if rng.random() < 0.9 else 1 - number % 2)
+        owner, names = rng.choice((b"one", b"two")), rng.sample(SUBSCRIPTIONS, rng.randrange(4))
+        return [
+            b"SUBSCRIBER",
+            action.value,
+            b"id%d" % number,
+            *version,
+            owner,
+            is_resumable,
+            *names,
+        ]
+
+    for step in range(300):
+        propose(*(draw_command(step) for _ in range(rng.choice((1, 1, 4)))), rng.choice(messages))
+        propose_in_session(encode_exec([(NO_ENVELOPE, argv) for argv in messages]))
+    assert store.subscriptions.rows
+    propose([b"RENEW", b"1"])
+
+
+def record_imports(store: Any, propose: Propose) -> None:
+    """Record MRESTORE in each of its forms, and the system keys that imports and restores read."""
+    from kvstore.store.data.packed_values import pack_value
+    from kvstore.store.data.rdb.serialization import HashValue, ListValue, SetValue, SortedSetValue
+    from kvstore.store.state.system_keys import HAS_NODE_PASSWORD, IMPORTED_USER
+
+    values = (
+        *(b"text", ListValue([b"a", b"b"]), SetValue([b"a"])),
+        *(HashValue([(b"f", b"1")]), SortedSetValue([(b"a", 0.1)])),
+    )
+    names = [b"imported %d" % number for number in range(len(values))]
+    propose_in_session = hash_replies(propose, 5)
+    for expires_ms in (0, 2 * _BEGIN_MS, 1):
+        packed = b"".join(pack_value(each, expires_ms) for each in values)
+        mrestore = [b"MRESTORE", b"%d" % len(names), *names, packed]
+        propose([b"DEL", *names])
+        for _ in range(2):  # The second one finds that the keys exist.
+            propose_in_session(mrestore)
+        versions = [b"%d" % version_of(store, name) for name in names]
+        for option in ([b"VERSIONS", *versions], [b"VERSIONS", *versions], [b"REPLACE"]):
+            propose_in_session([*mrestore, *option])
+    for name, text in ((IMPORTED_USER + b"ada", b'{"/u.acl": []}'), (HAS_NODE_PASSWORD, b"yes")):
+        for value in (text, b""):
+            propose([b"SYSTEM", name, b"%d" % store.system_version(name), value])
 
 
 def record_refusals(store: Any, propose: Propose) -> None:
@@ -444,11 +579,7 @@ def random_writes(rng: random.Random) -> Iterator[Args]:
     """Yield random valid writes of all commands forever."""
     from kvstore.errors import KVError
     from kvstore.store.commands.dispatch import validate
-
-    try:
-        from tests.compatibility.redis_replies.histories import HistoryGenerator
-    except ModuleNotFoundError:
-        from tests.differential.histories import HistoryGenerator  # The module's name until 0.12.0.
+    from tests.compatibility.redis_replies.histories import HistoryGenerator
 
     writer = HistoryGenerator(1, for_redis=False)
     while True:
@@ -485,6 +616,9 @@ def main(program: str, commit: str) -> None:
     apply(encode_batch(now_ms, [(NO_ENVELOPE, [b"LEVEL", b"10", b"0.9.0"])]))
     propose = proposer(store, apply)
     record_upgrade(store, propose)
+    record_changed_commands(propose)
+    record_subscriptions(store, propose)
+    record_imports(store, propose)
     record_races(store, propose)
     record_refusals(store, propose)
     record_replies(store, propose)

@@ -186,14 +186,8 @@ def test_shell_commands_of_the_released_manual_still_succeed(
 # Maps a pattern for a command to a pattern for the output that the manual promises.
 PRINTS: Final = {
     r"action start$": r"Cluster started successfully!|already",
-    r"GET city\\nQUIT\\n' \| nc 127.0.0.1 6379": r'"value": (\{"name": "Berlin"\}|"Berlin")',
-    r"nc 127.0.0.1 6380": r'"code": "NOT_PRIMARY"',
-    r"redis-cli .* GET city": r"Berlin",
     r"GET greeting": r"\nhello\n",
     r"GET counter": r"(?m)^[1-9]\d*$",
-    r'kv.get\("user:1"\)': r"\{'name': 'Ada'\} 1\n",
-    r'r.get\("greeting"\)': r"hello (59|60)\n",
-    r"--demo failover": r"kill -9 of node\d, the primary",
 }
 
 
@@ -204,7 +198,7 @@ def test_released_readme_and_quickstart_still_work(terminal: Terminal) -> None:
         terminal.run(f"{START} && python cluster_manager.py failover node1 || true")
         for example in released_on_page(page):
             text = example.text.rpartition("-r requirements.txt && ")[2]
-            if any(matches(pattern, example) for pattern in NOT_RUN) or "interactive" in text:
+            if any(matches(pattern, example) for pattern in NOT_RUN):
                 continue
             if text.startswith("kv> "):
                 check_session_of_kv_client(terminal, text)

@@ -3,9 +3,12 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.store.commands.registry import COMMANDS, INTERNAL_TABLE, required_cluster_level
-from kvstore.version import OLDEST_PEER, PROGRAM
+from tests.raft.support.released import RELEASED
+from tests.support.processes.older_server import PEERS
 from tests.support.usages import requests
 
 
@@ -27,8 +30,8 @@ def level_of(command: CommandSpec, option: str) -> int:
     return min(required_cluster_level([*map(str.encode, argv)]) for argv in with_option)
 
 
-def test_new_write_commands_are_marked_as_unsupported_by_the_level_before() -> None:
-    level = OLDEST_PEER.level
+@pytest.mark.parametrize("level", sorted({RELEASED[version].level for version in PEERS}))
+def test_new_write_commands_are_marked_as_unsupported_by_each_released_level(level: int) -> None:
     known = known_at(level)
     writes = [each for each in (*COMMANDS.values(), *INTERNAL_TABLE) if "write" in each.flags]
     unknown = [
@@ -41,4 +44,4 @@ def test_new_write_commands_are_marked_as_unsupported_by_the_level_before() -> N
 
     assert len(writes) > 100
     too_low = [(each.name, option) for each, option in unknown if level_of(each, option) <= level]
-    assert not too_low, f"new writes and their new options need level={PROGRAM.level}"
+    assert not too_low, f"new writes and their new options need a level above {level}"

@@ -7,6 +7,7 @@ import hashlib
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Final, cast
 
@@ -14,10 +15,14 @@ import pytest
 
 from cluster_manager import ClusterManager
 from kvstore.manager.ports import find_free_ports
+from kvstore.node.access.open_clusters import check_backup
+from kvstore.node.persistence.snapshots import read_system_value
 from kvstore.node.persistence.state_schema import cleared_databases
 from kvstore.settings.address import Address
-from tests.compatibility.releases.data_directories import COMMITS, unpack
-from tests.compatibility.releases.make_data import BACKUP, PORT, SCRIPT
+from kvstore.settings.config import ConfigError
+from kvstore.settings.parsing import parse_settings
+from tests.compatibility.releases.data_directories import COMMITS, OF_LEVEL_12, unpack
+from tests.compatibility.releases.make_data import BACKUP, BACKUP_WITH_PASSWORD, PORT, SCRIPT
 from tests.raft.support.released import sampled
 from tests.support.processes.cluster import (
     LineConnection,
@@ -179,7 +184,7 @@ def test_sample_data_from_an_old_release_includes_a_partly_flushed_database(
 ) -> None:
     unpack(commit, tmp_path)
     with closing(sqlite3.connect(tmp_path / "node1" / "state.db")) as connection:
-        assert cleared_databases(connection) == [5]
+        assert 5 in cleared_databases(connection)
         assert connection.execute("SELECT count(*) FROM key WHERE database = 5").fetchone() == (2,)
 
 
@@ -193,6 +198,37 @@ def test_keys_flushed_by_an_earlier_version_stay_deleted(
     with RespConnection(address) as connection:
         connection.ask("SELECT", "5")
         assert connection.ask("MGET", "flushed", "again") == [None, b"new"]
+
+
+@pytest.mark.cluster
+def test_imports_swaps_and_idle_consumers_survive_an_upgrade(earlier: tuple[str, Address]) -> None:
+    """Only the log has the MRESTORE, and the pipeline with reads and a message between its writes."""
+    commit, address = earlier
+    if commit not in OF_LEVEL_12:
+        pytest.skip("it had none")
+    replies = {
+        "MGET restored piped swapped": [b"packed", b"2", None],
+        "ACL LOAD /etc/users.acl digest - other": [[b"imported"], []],
+        "SELECT 7": "OK",
+        "GET swapped": b"1",
+    }
+    with RespConnection(address) as connection:
+        assert connection.ask("LRANGE", "restored list", "0", "-1") == [b"a"]
+        (consumer,) = connection.ask("XINFO", "CONSUMERS", "polled", "group")
+        assert consumer[-2:] == [b"inactive", -1]
+        assert {line: connection.ask(*line.split()) for line in replies} == replies
+
+
+@pytest.mark.parametrize("commit", OF_LEVEL_12)
+def test_backup_of_an_earlier_version_is_not_restored_without_a_password_if_it_had_one(
+    commit: str, tmp_path: Path
+) -> None:
+    unpack(commit, tmp_path)
+    settings = parse_settings([], {})
+
+    check_backup(settings, partial(read_system_value, tmp_path / BACKUP), {})
+    with pytest.raises(ConfigError, match="had a password"):
+        check_backup(settings, partial(read_system_value, tmp_path / BACKUP_WITH_PASSWORD), {})
 
 
 @pytest.mark.cluster

@@ -6,6 +6,7 @@ serving. ``make_log.py`` recorded each log with the commit in its file name.
 
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -18,6 +19,7 @@ from kvstore.store.data.stream import entries
 from kvstore.store.state import store as store_module
 from kvstore.store.state.entry_payload import decode_payload
 from kvstore.store.state.store import KeyValueStore
+from raft.core.errors import NewerProgramNeededError
 from tests.compatibility.releases.make_log import GUARDED, recorded
 
 HERE: Final = Path(__file__).parent
@@ -30,6 +32,19 @@ SAMPLED_LOGS: Final = [
 ]
 # The test doubles most constants, but a fill factor above 1 would change nothing.
 OTHERS: Final = {"FILL_FACTOR": 0.9, "MAP_FILL_FACTOR": 0.9}
+# The modules whose rules of level 12 show in the state hash. The others only declare commands, or
+# make a dry run.
+RULES_OF_LEVEL_12: Final = {
+    "BARE_READS_LEVEL": "state.store",
+    "COMMAND_REVISIONS_LEVEL": "state.store",
+    "EXACT_WATCH_LEVEL": "state.store data.engine.keyspace data.basic_types.strings",
+    "NAME_ORDER_LEVEL": "data.zset.range_commands",
+    "POPPED_KEYS_LEVEL": "state.unacked_pops state.undo_records",
+    "REDIS_7_4_LEVEL": """
+        data.basic_types.bitmaps data.engine.execution_context data.object_encoding data.stream.xinfo
+        data.stream.consumer_groups data.stream.group_commands data.stream.stream_commands
+    """,
+}
 
 
 def differing_entries(log: Path) -> Iterator[int]:
@@ -88,6 +103,22 @@ def test_replaying_an_old_raft_log_reveals_a_change_in_how_passwords_are_upgrade
     payload, _ = next(islice(recorded(log), next(differing_entries(log)) - 1, None))
 
     assert [argv for _, argv in decode_payload(payload)[1]] == [[b"LEVEL", b"11", b"0.10.0"]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "module"),
+    [(name, module) for name, modules in RULES_OF_LEVEL_12.items() for module in modules.split()],
+)
+def test_log_of_level_12_reveals_a_module_that_keeps_the_rules_of_level_11(
+    name: str, module: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(f"kvstore.store.{module}.{name}", 13)
+
+    with suppress(
+        NewerProgramNeededError
+    ):  # Level 11 does not even know an entry with a bare read.
+        assert any(differing_entries(HERE / "4c81d9b7.log.xz"))
 
 
 @pytest.mark.proof

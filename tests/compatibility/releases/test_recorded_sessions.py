@@ -1,4 +1,4 @@
-"""The sessions in each release's recorded data still work after an upgrade.
+"""The sessions in each release's recorded data still work after an upgrade, and so do its pops.
 
 They would have expired by now, so the node runs on the simulator, at the time of the recording.
 """
@@ -8,8 +8,9 @@ from itertools import islice
 
 import pytest
 
-from tests.compatibility.releases.data_directories import COMMITS, unpack
+from tests.compatibility.releases.data_directories import COMMITS, OF_LEVEL_12, unpack
 from tests.compatibility.releases.make_data import BATCH_SESSION
+from tests.raft.support.waits import eventually
 from tests.simulated.whole_system.cluster import Cluster, Node
 from tests.simulated.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
 from tests.support.processes.cluster import LineConnection, RespConnection
@@ -48,3 +49,24 @@ def test_write_retried_after_an_upgrade_is_not_executed_twice(node: Node) -> Non
         connection.send("ONCE", "RESUME", BATCH_SESSION, batch, "1", "0", "1")
         connection.send("INCR", "once")
         assert [*islice(connection.replies(), 2)] == ["OK", 1]
+
+
+@pytest.mark.parametrize("commit", OF_LEVEL_12)
+@simulated
+def test_unacknowledged_pop_returns_after_an_upgrade_with_the_latest_expiry(node: Node) -> None:
+    with RespConnection(node.address) as connection:
+        eventually(lambda: connection.ask("LLEN", "popped") == 2, "the element returns")
+
+        assert connection.ask("LRANGE", "popped", "0", "-1") == [b"taken", b"left"]
+        assert connection.ask("PEXPIRETIME", "popped") == 4102444800001
+
+
+@pytest.mark.parametrize("commit", OF_LEVEL_12)
+@simulated
+def test_subscriptions_of_the_killed_node_end_after_an_upgrade(node: Node) -> None:
+    """The resumable subscriber is kept for a while, because it might come back."""
+    with RespConnection(node.address) as connection:
+        eventually(lambda: connection.ask("PUBLISH", "news", "1") == 0, "the plain one is dropped")
+        assert connection.ask("SPUBLISH", "news", "1") == 1
+
+        eventually(lambda: connection.ask("SPUBLISH", "news", "1") == 0, "the other is dropped")

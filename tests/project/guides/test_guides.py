@@ -19,7 +19,6 @@ following programs are stand-ins here, and real in ``make lab``:
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import Final
 from unittest.mock import Mock
 
 import pytest
@@ -46,13 +45,6 @@ from tests.project.guides.reader import (
     RepeatingReader,
     follow_backups_page,
 )
-
-# What the CHANGELOG tells the readers of the last release's guides to change in their commands.
-UPGRADE_STEPS: Final = {
-    "--nodes 1 --base-port 7000\n    redis-cli": "--nodes 1 --base-port 7000 -- --password-file "
-    "~/kv/nodes/password\n    REDISCLI_AUTH=$(tail -n 1 ~/kv/nodes/password) redis-cli",
-    "python3 -m venv": "python3.15 -m venv",
-}
 
 
 @pytest.fixture
@@ -94,10 +86,7 @@ def test_commands_in_the_guides_of_the_last_release_still_work(
 ):
     guides = [tmp_path / page.name for page in GUIDES]
     for page in guides:
-        text = released_pages()[f"docs/{page.name}"]
-        for released, upgraded in UPGRADE_STEPS.items():
-            text = text.replace(released, upgraded)
-        page.write_text(text)
+        page.write_text(released_pages()[f"docs/{page.name}"])
     reader = ReleasedReader(reader.machines, guides)
     reader.set_up_production()
 

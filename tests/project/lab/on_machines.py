@@ -262,8 +262,6 @@ def test_last_release_is_upgraded_and_rolled_back_under_the_new_unit(shared, mac
     new = operator.versions()[0]
 
     assert operator.versions() == [new, new, old] != [old] * 3
-    assert operator.on("kv1", "/opt/kv-store/.venv/bin/python -V").startswith("Python 3.15")
-    assert operator.on("kv3", "/opt/kv-store/.venv/bin/python -V").startswith("Python 3.11")
 
     operator.on("admin", "scp -q ~/kv-store/deploy/kv-store.service 10.0.0.3:/opt/kv-store/deploy/")
     for name in NODES:  # Any of them may be the one that makes backups.

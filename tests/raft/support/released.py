@@ -43,9 +43,6 @@ RELEASED: Final = {
     "0.15.0": Release("4c81d9b7", 12),
 }
 LAST_RELEASE: Final = [*RELEASED][-1]
-FIRST_OF_THE_LAST_LEVEL: Final = next(
-    version for version, each in RELEASED.items() if each.level == RELEASED[LAST_RELEASE].level
-)
 # Compiled releases are cached, because compiling one takes five times as long as starting it.
 _CACHE: Final = ROOT / ".pytest_cache" / "releases"
 

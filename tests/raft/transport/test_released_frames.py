@@ -41,9 +41,11 @@ def test_release_decodes_every_message_to_the_same_values(version: str) -> None:
 
     assert [line.split()[0] for line in lines] == frames
     for message, line in zip(MESSAGES, lines, strict=True):
-        if isinstance(message, Keepalive):  # Releases have another name and more fields for it.
+        if isinstance(message, Keepalive) and RELEASED[version].level < 12:
+            # These releases have another name and more fields for it.
             assert f"LegacyChunkReply(sender={A!r}, to={B!r}, term=4, digest={bytes(16)!r}" in line
-        elif isinstance(message, Proposal):  # A leader would reject a lower index.
+        elif isinstance(message, Proposal) and "admitted_index" in line:
+            # A leader of such a release would reject a lower index.
             assert f"{repr(message).removesuffix(')')}, admitted_index={sys.maxsize})" in line
         elif isinstance(message, Ping) and "hears_leader" not in line:
             padded = message._replace(padding=b"\x01" * message.hears_leader + message.padding)

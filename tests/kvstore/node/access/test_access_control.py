@@ -987,8 +987,9 @@ def test_diagnostic_commands_reveal_a_key_name_only_to_users_who_may_read_the_ke
     assert named == [is_named, is_named, is_named and (key == "secret" or "%R~*" in rules)]
 
 
-def test_level_11_knows_every_name_that_it_may_find_in_an_acl_rule() -> None:
-    """Level 11 knows 524 names, and would drop a selector that has any other."""
+@pytest.mark.parametrize(("level", "known_count"), [(11, 524), (12, 528)])
+def test_released_level_knows_every_name_that_it_may_find_in_an_acl_rule(level, known_count):
+    """A node would drop a selector that has a name which it does not know."""
     levels = [level_of_rule(f"+{name}") for name in command_rules._COVERED]
 
-    assert sum(level <= 11 for level in levels) == 524, "level_of_rule must know the new name"
+    assert sum(each <= level for each in levels) == known_count, "the new name needs a new level"

@@ -13,10 +13,12 @@ from types import ModuleType
 
 import pytest
 
-from tests.raft.support.released import FIRST_OF_THE_LAST_LEVEL, LAST_RELEASE, cached_tree
+from tests.raft.support.released import LAST_RELEASE, cached_tree
 from tests.simulated.whole_system.kernel.instrumentation import PRODUCT, InstrumentingLoader
 
-VERSIONS = [FIRST_OF_THE_LAST_LEVEL, LAST_RELEASE]
+# The oldest release that can be a peer, and the newest. The first is spelled out, because the product
+# must not be imported before the kernel is installed.
+VERSIONS = ["0.10.0", LAST_RELEASE]
 
 trees: dict[str, Path] = {}  # The source tree of each version. Empty without the Git history.
 
