@@ -143,6 +143,9 @@ BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
 TYPED: Final = {
     r"(?m)^(.*grep replica) +# repeat.*": r"until \1 | grep state=online; do sleep 0.1; done",
     r"(?m)^sleep 60$": "redis-cli -h 10.0.0.9 SET k v",
+    r"(?m)^kv-cluster import .* --follow$": (
+        r"\g<0> > said 2>&1 & until grep 'To switch' said; do kill -0 $!; sleep 0.1; done; kill $!; wait $!"
+    ),
 }
 # Output that means failure even if the exit status is 0.
 FAILURE: Final = re.compile(r"a node is missing|\b0 keys put back|(?m:^(ERR|NOAUTH|LOADING) )")
