@@ -9,6 +9,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -39,7 +40,7 @@ from kvstore.store.commands import text_protocol as lines
 from kvstore.store.state.entry_payload import encode_payload
 from raft.apply.cluster_clock import ClusterClock
 from raft.core.errors import NoLeaderError, NotLeaderError
-from raft.core.limits import STEP_S_MAX
+from raft.core.limits import STEP_ITEM_BYTES_MAX, STEP_S_MAX
 from raft.core.membership import Member
 from raft.core.messages import ClockReport
 from raft.requests.tracker import RequestTracker
@@ -372,18 +373,37 @@ def test_large_reply_is_sent_completely_when_no_new_thread_can_start(
         assert b"NOT_FOUND" in other.recv(1000)
 
 
+@pytest.mark.parametrize(
+    ("receive", "sent"),
+    [
+        ("raft.transport.sockets.SocketReader.receive", b"PING"),
+        # The request is so large that the event loop leaves its second part to the client's thread.
+        (
+            "kvstore.node.connections.connection.receive_some",
+            b"*2\r\n$4\r\nECHO\r\n$%d\r\n" % (STEP_ITEM_BYTES_MAX + 1),
+        ),
+    ],
+    ids=["event loop", "client's thread"],
+)
 def test_unreachable_client_host_is_not_logged_as_an_error(
-    server: TCPServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    server: TCPServer,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    receive: str,
+    sent: bytes,
 ) -> None:
-    def fail(*_: object) -> bytes:
-        raise OSError(errno.EHOSTUNREACH, "No route to host")
-
-    monkeypatch.setattr("kvstore.node.connections.connection.receive_some", fail)
+    fail = Mock(side_effect=OSError(errno.EHOSTUNREACH, "No route to host"))
     with connect(server) as client:
-        # The request is so large that the client's thread reads it, not the event loop.
-        client.sendall(b"*2\r\n$4\r\nECHO\r\n$1000000\r\n")
-        assert client.recv(1000) == b""
+        client.sendall(encode_request([b"PING"]))
+        assert client.recv(1000) == b"+PONG\r\n"
+        monkeypatch.setattr(receive, fail)
 
+        client.sendall(sent)
+        with suppress(ConnectionError):
+            eventually(lambda: fail.called or client.sendall(b"x"), "the node reads")
+        eventually(lambda: not server.service.clients, "the connection has ended")
+
+    assert fail.called
     assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
 
 

@@ -7,7 +7,6 @@ import gc
 import itertools
 import math
 import socket
-import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
@@ -314,12 +313,7 @@ def test_pipeline_waits_only_once_for_a_missing_primary(
     # The first proposal is the event loop's, and the second is the retry by the client's thread.
     propose = Mock(side_effect=[NoLeaderError, error])
     monkeypatch.setattr(node, "propose_later", propose)
-    monkeypatch.setattr(node, "read_later", Mock(side_effect=NoLeaderError))
     monkeypatch.setattr(node, "wait_for_leader", wait_for_leader)
-    monkeypatch.setattr(
-        "kvstore.node.execution.retrying_runner.time",
-        Mock(wraps=time, monotonic=lambda: clock_s[0]),
-    )
     with connect(server) as client, client.makefile("rb") as replies:
         client.sendall(b"".join(requests("SET a 1", "GET a") * 50))
         codes = [replies.readline().split()[0] for _ in range(100)]
