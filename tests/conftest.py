@@ -32,7 +32,10 @@ sys.dont_write_bytecode = False
 if find_spec("django") is None:
     collect_ignore = ["kvstore/django/test_tasks.py", "compatibility/libraries/test_python.py"]
 
-FAST_MARKERS = "not (slow or proof or cluster)"
+LONG_MARKERS = "slow", "proof", "cluster"
+FAST_MARKERS = f"not ({' or '.join(LONG_MARKERS)})"
+# A test without one of these markers gets a warning if it takes longer, with its own fixtures.
+UNMARKED_S_MAX = 10.0
 # Matches a module whose tests are all marked slow, proof or cluster.
 ONLY_PROOFS = re.compile(rb"^pytestmark = \[?\s*pytest\.mark\.(slow|proof|cluster)\b", re.MULTILINE)
 
@@ -112,6 +115,17 @@ def has_no_login() -> Iterator[None]:
     """Reset the manager's login after the test, because it is global to the process."""
     yield
     use_login(Login())
+
+
+@pytest.fixture(autouse=True)
+def is_named_if_slow(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Warn of an unmarked test that takes many seconds. A busy machine must not make it fail."""
+    began_s = time.monotonic()
+    yield
+    took_s = time.monotonic() - began_s
+    if took_s > UNMARKED_S_MAX and not any(map(request.node.get_closest_marker, LONG_MARKERS)):
+        advice = "If it waits for a timeout, it may pass for the wrong reason. Otherwise mark it."
+        request.node.warn(pytest.PytestWarning(f"This test took {took_s:.0f} s. {advice}"))
 
 
 @pytest.hookimpl(tryfirst=True)  # runs before Hypothesis reads its seed option
