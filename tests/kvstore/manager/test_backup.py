@@ -2,6 +2,7 @@
 
 import fcntl
 import json
+import re
 import shutil
 import subprocess
 from collections.abc import Callable
@@ -282,9 +283,9 @@ def test_interrupted_restore_does_not_prevent_adding_a_node_later(
 def test_restore_is_refused_while_another_process_uses_a_data_directory(stream, cluster):
     """A node that systemd runs would not notice that its directory was moved."""
     cluster.end()
-    with (cluster.node("node2").directory / "lock").open("w") as lock:
-        lock.write("4711")
-        lock.flush()
+    path = cluster.node("node2").directory / "lock"
+    path.write_bytes(re.sub(rb"\d+", b"4711", path.read_bytes()))  # The note after the pid stays.
+    with path.open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         with pytest.raises(ManagerError, match=r"node2 is in use .* \(pid 4711\)"):
             cluster.restore(stream, True, cluster.output_lines.append)

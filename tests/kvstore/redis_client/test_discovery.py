@@ -24,7 +24,7 @@ from kvstore.redis import NoNodeError, NotExactlyOnceWarning, discovery
 from kvstore.redis.options import login_options
 from tests.compatibility.redis_replies.servers import redis_server
 from tests.raft.support.certificates import make_certificates
-from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
+from tests.raft.support.waits import eventually
 from tests.support.processes.cluster import STEADY_TIMERS, Cluster
 from tests.support.program import ROOT
 
@@ -245,12 +245,8 @@ def test_discovered_address_is_not_used_until_it_has_answered(three, caplog):
         assert caplog.text.count(f"no failover to the node at {address}") == 1
 
         three.heal()
-        with mock.patch("time.monotonic", return_value=time.monotonic()):
-            for _ in range(int(WAIT_TIMEOUT_S / 0.02)):
-                if address in addresses(cluster) or threading.Event().wait(0.02):
-                    break
 
-        assert address in addresses(cluster)
+        eventually(lambda: address in addresses(cluster), "the address is used")
 
 
 @pytest.mark.cluster

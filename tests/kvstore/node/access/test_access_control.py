@@ -43,7 +43,7 @@ from kvstore.store.state.entry_payload import encode_payload
 from kvstore.store.state.system_keys import USER
 from kvstore.version import PROGRAM
 from raft.requests.pending import PendingRequest
-from raft.transport.tls import Certificates
+from raft.transport.tls import Certificates, TlsSocket
 from raft.util.clock import Clock
 from tests.raft.support.certificates import make_certificates
 from tests.support.in_process.prompt_node import PromptNode, RawClient, client_of, serving
@@ -691,7 +691,7 @@ def test_tls_auth_clients_admits_only_clients_with_a_certificate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A client with a certificate needs no password, even from another host."""
-    monkeypatch.setattr("kvstore.node.access.access_control.is_loopback", lambda host: False)
+    monkeypatch.setattr(TlsSocket, "getpeername", lambda _: ("192.0.2.1", 1))
     files = make_certificates(tmp_path)
     flags = {"cert": files.certificate, "key": files.key, "ca": files.authority}
     given = [f"--tls-{name}={path}" for name, path in flags.items()]
