@@ -247,6 +247,7 @@ def memory_stats(service: Service) -> dict[bytes, Reply]:
     """Return the reply to MEMORY STATS, with the Redis fields that apply here."""
     store, total_bytes = service.store, service.memory.used_bytes
     peak_bytes = max(service.statistics.memory_peak_bytes, total_bytes)
+    resident = resident_bytes()
     return {
         b"peak.allocated": peak_bytes,
         b"total.allocated": total_bytes,
@@ -256,6 +257,8 @@ def memory_stats(service: Service) -> dict[bytes, Reply]:
         b"dataset.bytes": store.memory_bytes,
         b"dataset.percentage": Double(100 * store.memory_bytes / max(total_bytes, 1)),
         b"peak.percentage": Double(100 * total_bytes / max(peak_bytes, 1)),
+        b"fragmentation": Double(resident / max(total_bytes, 1)),
+        b"fragmentation.bytes": resident - total_bytes,
     }
 
 
@@ -338,6 +341,11 @@ def _server_section(service: Service) -> Section:
 
 def _clients_section(service: Service) -> Section:
     blocked = [client.blocked for client in list(service.blocked.values())]
+    waits = [
+        ((each.database, key), condition)
+        for each in filter(None, blocked)
+        for key, (condition, _) in each.wait_entries.items()
+    ]
     return {
         "connected_clients": len(service.clients),
         "cluster_connections": 0,
@@ -349,6 +357,11 @@ def _clients_section(service: Service) -> Section:
             b is not None and b.deadline_s is not None for b in blocked
         ),
         "total_watched_keys": sum(len(keys.watches) for keys in service.store.databases),
+        "total_blocking_keys": len({key for key, _ in waits}),
+        # Only XREADGROUP is also unblocked when its key is deleted.
+        "total_blocking_keys_on_nokey": len(
+            {key for key, condition in waits if condition.group is not None}
+        ),
     }
 
 

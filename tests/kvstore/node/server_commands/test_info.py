@@ -9,10 +9,11 @@ import redis
 from kvstore.node.connections.listener import TCPServer
 from kvstore.node.feeds.output_buffers import ByteCounter
 from kvstore.node.statistics.stats import OverLimitTimer
+from kvstore.protocol.resp import encode_request
 from kvstore.store.state.function_libraries import Function, Library, encode_libraries
 from kvstore.store.state.system_keys import LIBRARIES
 from raft.util.clock import Clock
-from tests.raft.support.waits import WAIT_TIMEOUT_S, in_thread
+from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
 from tests.support.in_process.prompt_node import PromptNode, blocked, client_of, connect
 from tests.support.states import write
 
@@ -107,6 +108,20 @@ def test_network_stats_do_not_count_a_zero_byte_send() -> None:
     sent.record(0)
     sent.record(5)
     assert sent.totals() == (5, 1)
+
+
+def test_info_counts_each_key_with_blocked_clients_once(
+    server: TCPServer, client: redis.Redis
+) -> None:
+    client.xgroup_create("s", "g", mkstream=True)
+    with connect(server) as first, connect(server) as second, connect(server) as consumer:
+        first.sendall(encode_request(b"BLPOP a b 0".split()))
+        second.sendall(encode_request(b"BLPOP b 0".split()))
+        consumer.sendall(encode_request(b"XREADGROUP GROUP g c BLOCK 0 STREAMS s >".split()))
+        eventually(lambda: blocked(server) == 3, "all three wait")
+        clients = client.info("clients")
+
+    assert (clients["total_blocking_keys"], clients["total_blocking_keys_on_nokey"]) == (3, 1)
 
 
 def test_info_counts_a_blocked_client_until_it_is_served_or_disconnects(

@@ -76,6 +76,15 @@ def test_list_of_all_commands_includes_subcommands(server: TCPServer) -> None:
         assert client.command_list(pattern="config|re*") == ["config|resetstat", "config|rewrite"]
 
 
+def test_memory_stats_has_the_fragmentation(server: TCPServer) -> None:
+    with client_of(server) as client:
+        stats = client.memory_stats()
+
+    resident = stats["total.allocated"] + stats["fragmentation.bytes"]
+    assert resident > 2**20
+    assert float(stats["fragmentation"]) == pytest.approx(resident / stats["total.allocated"])
+
+
 def test_follower_answers_memory_commands_locally(server: TCPServer, node: PromptNode) -> None:
     with client_of(server) as client:
         system_bytes = client.memory_stats()["dataset.bytes"]
