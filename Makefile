@@ -6,7 +6,7 @@ PYTHON ?= $(if $(wildcard .venv/bin/python),.venv/bin/python,python3)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help check check-format check-lint check-types tables manifest tags test proofs exhaustive races sim whole-system bench costs benchmarks soak mutants fuzz chaos chaos-smoke crash-points power-loss lab kubernetes
+.PHONY: help check check-format check-lint check-types tables manifest tags test proofs exhaustive races sim whole-system bench costs benchmarks soak suites suites-smoke mutants fuzz chaos chaos-smoke crash-points power-loss lab kubernetes
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(firstword $(MAKEFILE_LIST)) | expand -t 20
@@ -46,6 +46,12 @@ exhaustive:  ## all tests that CI leaves out; run it before a release
 SEED ?= 1
 races:  ## the fast tests while threads stall at random lines; SEED=2 for others
 	$(PYTHON) -m pytest -p tests.support.stalls --stall-seed $(SEED) -n 10 --dist worksteal -m "not (slow or proof or cluster)"
+
+suites:  ## other projects' tests, here and at Redis; ONLY="celery redis/list" or TARGET=proxy for a part
+	$(PYTHON) -m tests.compatibility.suites $(ONLY) $(TARGET:%=--target %)
+
+suites-smoke:  ## the part of those that CI runs
+	$(PYTHON) -m tests.compatibility.suites --ci
 
 mutants:  ## do CI's tests notice stores that are broken on purpose?
 	$(PYTHON) -m tests.project.mutants

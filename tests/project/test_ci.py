@@ -39,6 +39,7 @@ STEPS: Final = {
     "make check-types": "mypy",
     "the README's test command": "pytest$",
     "make proofs": "pytest -v",
+    "make suites-smoke": "suites --ci",
 }
 
 
@@ -92,6 +93,7 @@ def test_ci_also_runs_the_exhaustive_tests_for_a_release(tmp_path: Path) -> None
 
     assert status == 1
     assert output.count("ran -m pytest") == 3
+    assert "ran -m tests.compatibility.suites\n" in output
     assert "make exhaustive" in failures
 
 
