@@ -84,7 +84,7 @@ def compare(parts: Sequence[Part], targets: Sequence[str]) -> Comparisons:
         while comparison.needs_rerun():
             print_findings("To be confirmed", {(name, target): comparison.errors()})
             print(f"[rerun] {run((name, target))}", flush=True)
-            if comparison.needs_rerun() and len(comparison.control) < len(comparison.ours):
+            if comparison.needs_control_rerun():
                 print(f"[rerun] {run((name, CONTROL))}", flush=True)
     return comparisons
 

@@ -148,8 +148,12 @@ SUITES: Final = (
         ("tests",),
         RedisTcl(),
         {unit.removeprefix("type/"): unit for unit in _REDIS_UNITS.split()},
-        # The suite has no option for the seed of its random tests.
-        edits=(Edit("tests/test_helper.tcl", "set dir ", f"expr srand({run_seed()}); set dir "),),
+        edits=(
+            # The suite has no option for the seed of its random tests.
+            Edit("tests/test_helper.tcl", "set dir ", f"expr srand({run_seed()}); set dir "),
+            # Two collections are filled outside of any test, with three requests for each element.
+            Edit("tests/unit/sort.tcl", " 10000 ", " 2000 "),
+        ),
     ),
 )
 PARTS: Final = {

@@ -18,7 +18,7 @@ ATTEMPTS: Final = 3
 
 @dataclass
 class Comparison:
-    """The caller appends to both lists of runs for as long as ``needs_rerun`` is true."""
+    """The caller appends to the lists of runs for as long as the comparison needs a rerun."""
 
     control: list[Run]
     ours: list[Run]
@@ -37,7 +37,10 @@ class Comparison:
         ]
 
     def needs_rerun(self) -> bool:
-        return len(self.ours) < ATTEMPTS and bool(self._steady_surprises() or self._stale_entries())
+        return len(self.ours) < ATTEMPTS and self._is_unexpected()
+
+    def needs_control_rerun(self) -> bool:
+        return len(self.control) < len(self.ours) and self._is_unexpected()
 
     def errors(self) -> Iterator[str]:
         for run in (*self.control, *self.ours):
@@ -59,6 +62,9 @@ class Comparison:
             yield f"is listed, but Redis does not pass it: {test}"
 
     def warnings(self) -> Iterator[str]:
+        for run in self.control:
+            if lost := [test for test in self.ours[0].results if test not in run.results]:
+                yield f"{len(lost)} tests don't count, as they never ended at Redis (see {run.logs})"
         steady = self._steady_surprises()
         for test in self.counted():
             surprised = [run for run in self.ours if self._is_surprise(test, run)]
@@ -66,6 +72,9 @@ class Comparison:
                 what = "is listed, but passed" if test in self.listed else "failed"
                 times = f"{len(surprised)} of {len(self.ours)} runs"
                 yield f"{what} in {times}: {test} (see {surprised[0].logs})"
+
+    def _is_unexpected(self) -> bool:
+        return bool(self._steady_surprises() or self._stale_entries())
 
     def _is_surprise(self, test: str, run: Run) -> bool:
         has_passed = run.results.get(test, False)

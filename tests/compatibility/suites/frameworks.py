@@ -93,12 +93,13 @@ class RedisTcl:
     )
     # These tests need DEBUG, Redis' own files, or replication between Redis servers.
     _TAGS: Final = "-needs:debug -needs:save -needs:repl"
-    # These patterns match the tests that take minutes, mostly with 50,000 or more requests one after
-    # the other, and the tests that depend on them.
+    # These patterns match the tests that take minutes, mostly with tens of thousands of requests one
+    # after the other, and the tests that depend on them.
     _TOO_LONG: Final = (
         *("/GEOSEARCH fuzzy test", "/Fuzzing dense/sparse encoding", "/APPEND fuzzing"),
         *("/encoding stress test", "/promote from sparse to dense", "/merge returns cardinality"),
         *("/[SZ]DIFF fuzzing", "/intsets implementation stress", "/MIGRATE cached connections"),
+        *("/ZRANGEBYSCORE fuzzy test", "/skip list stress", "/SETNX against expired volatile key"),
         *("/EVAL does not leak in the Lua stack", "/Verify Lua performs GC correctly"),
         *("/LATENCY of expire events", "/LATENCY GRAPH can output the expire", "/LATENCY RESET"),
     )

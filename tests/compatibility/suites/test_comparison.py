@@ -67,6 +67,18 @@ def test_failure_that_a_rerun_does_not_repeat_is_reported_with_its_log():
     assert list(comparison.warnings()) == ["failed in 2 of 3 runs: t (see run-1)"]
 
 
+def test_redis_runs_again_only_while_the_surprise_remains():
+    assert compare("++", "---").needs_control_rerun()
+    assert not compare("+++", "---").needs_control_rerun()
+    assert not compare("+", "-+").needs_control_rerun()
+
+
+def test_tests_that_redis_has_not_finished_are_reported():
+    assert list(compare("?", "+").warnings()) == [
+        "1 tests don't count, as they never ended at Redis (see run-1)"
+    ]
+
+
 def test_error_in_a_nodes_log_is_not_forgiven_by_a_clean_rerun():
     comparison = compare("+", "-+")
     comparison.ours[0] = comparison.ours[0]._replace(trouble="node2 has exited")
