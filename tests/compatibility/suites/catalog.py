@@ -63,7 +63,10 @@ SUITES: Final = (
         ("t", "pyproject.toml"),
         Pytest("-p", "celery.contrib.pytest"),
         {
-            "chords": f"{_CANVAS}::test_chord",
+            "chords": f"{_CANVAS}::test_chord -k not((error)or(errback)or(large))",
+            "chord-errors": f"{_CANVAS}::test_chord -k (error)and(not(errback))",
+            "chord-errbacks": f"{_CANVAS}::test_chord -k errback",
+            "large-chords": f"{_CANVAS}::test_chord -k large",
             "groups": f"{_CANVAS}::test_group {_CANVAS}::test_result_set",
             "chains": f"{_CANVAS}::test_chain {_CANVAS}::test_link_error t/integration/test_group_chains.py",
             "signatures": f"{_CANVAS}::test_signature_serialization {_CANVAS}::test_xmap_xstarmap {_CANVAS}::test_stamping_mechanism",

@@ -100,6 +100,7 @@ class RedisTcl:
         *("/encoding stress test", "/promote from sparse to dense", "/merge returns cardinality"),
         *("/[SZ]DIFF fuzzing", "/intsets implementation stress", "/MIGRATE cached connections"),
         *("/ZRANGEBYSCORE fuzzy test", "/skip list stress", "/SETNX against expired volatile key"),
+        "/PFMERGE results with simd",
         *("/EVAL does not leak in the Lua stack", "/Verify Lua performs GC correctly"),
         *("/LATENCY of expire events", "/LATENCY GRAPH can output the expire", "/LATENCY RESET"),
     )
