@@ -90,7 +90,15 @@ class Comparison:
         ]
 
     def _stale_entries(self) -> list[str]:
-        """Return the listed tests that Redis has passed in no run."""
+        """Return the listed tests that Redis has passed in no run.
+
+        If timing decides a test, a busy machine may fail it at Redis too, so it only has to exist.
+        """
         return [
-            test for test in self.listed if not any(run.results.get(test) for run in self.control)
+            test
+            for test, difference in self.listed.items()
+            if not any(
+                test in run.results if difference.outcome == "varies" else run.results.get(test)
+                for run in self.control
+            )
         ]

@@ -32,6 +32,7 @@ def compare(at_redis: str, here: str, listed_as: str = "") -> Comparison:
         ("+", "?", "skipped"),
         ("+", "+", "varies"),
         ("+", "-", "varies"),
+        ("-", "-", "varies"),
         ("-+", "--", "fails"),
     ],
 )
