@@ -151,6 +151,11 @@ IN_CI: Final = {
         kvstore/store/data
         kvstore/store/data/engine/test_blocks.py::test_storage_for_large_hashes_behaves_like_a_python_dict
         compatibility/libraries
+        compatibility/libraries/bursts/test_bursts.py::test_library_behaves_as_with_redis[bullmq-primary]
+        compatibility/libraries/bursts/test_bursts.py::test_library_behaves_as_with_redis[bullmq-proxy]
+        compatibility/libraries/bursts/test_bursts.py::test_library_behaves_as_with_redis[celery-kvstore.redis]
+        compatibility/libraries/bursts/test_bursts.py::test_library_behaves_as_with_redis[celery-primary]
+        compatibility/libraries/bursts/test_bursts.py::test_library_behaves_as_with_redis[celery-proxy]
     """,
     "The package installs, and the README runs as printed": """
         project/test_packaging.py
@@ -169,6 +174,7 @@ BEFORE_A_RELEASE: Final = {
         kvstore/django/test_tasks.py
         kvstore/node/feeds/psync/test_real_replica.py
         kvstore/testing/test_fixtures.py
+        compatibility/libraries/bursts/test_bursts.py
         compatibility/libraries/queues/test_full_cluster.py
         compatibility/libraries/queues/test_queues.py
         compatibility/libraries/recipes/test_recipes.py

@@ -47,6 +47,7 @@ GRACE_S = 60.0
 LONGEST = (
     "tests/project/mutants/test_mutants.py",
     "tests/compatibility/releases/test_examples.py",
+    "tests/compatibility/libraries/bursts/test_bursts.py",
     "tests/compatibility/test_on_a_mac.py",
     "tests/project/guides/test_guides.py",
     "tests/simulated/whole_system/test_seeds.py",
