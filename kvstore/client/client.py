@@ -66,7 +66,10 @@ UNSUITABLE_COMMANDS: Final[Mapping[bytes, str]] = {
     **{
         row.name.encode(): _CONNECTION_SCOPED_REASON
         for row in TABLE
-        if (row.group in ("connection", "transactions") and "in_batch" not in row.flags)
+        if (
+            row.group in ("connection", "transactions")
+            and not {"in_batch", "no_effect"} <= row.flags
+        )
         or "subscribes" in row.flags
         if row.name != "CLIENT"
     },

@@ -8,7 +8,9 @@ from typing import Final
 
 from kvstore.protocol.replies import Reply, SimpleString
 
-_FLAGS: Final = frozenset(("admin", "write", "node", "blocking", "allow_oom", "unsupported"))
+_FLAGS: Final = frozenset(
+    ("admin", "write", "node", "blocking", "allow_oom", "in_batch", "unsupported")
+)
 
 
 class Subcommand:
@@ -26,6 +28,7 @@ class Subcommand:
     - ``blocking``: it may block, so it never runs on the event loop, even if its parent has the
       flag ``on_loop``.
     - ``allow_oom``: it is allowed while memory or disk is short.
+    - ``in_batch``: it can be answered between two writes of a pipeline.
     - ``unsupported``: it exists only in Redis. ACL rules may name it, but a request for it is
       refused.
     """

@@ -18,6 +18,7 @@ from kvstore.node.client_state.client_states import (
     PAUSED,
     TRANSITIONS,
 )
+from kvstore.node.client_state.read_barrier import SharedBarrier
 from kvstore.node.client_state.unacked_pops import UnackedPops
 from kvstore.node.feeds.blocking.blocked_client import BlockedClient
 from kvstore.node.feeds.blocking.pop_acks import Delivery
@@ -26,6 +27,7 @@ from kvstore.node.feeds.output_buffers import DuplexSocket, OutputBuffer
 from kvstore.node.feeds.psync.replica_server import RdbFilter, RedisReplica
 from kvstore.node.feeds.tracking.tracking_table import ClientCache
 from kvstore.node.memory.consumer_reserve import ReserveClaim
+from kvstore.node.overload.arrival_order import Place
 from kvstore.node.overload.fair_queue import Flow
 from kvstore.node.persistence.rdb_writer import Dialect
 from kvstore.node.service.active_clients import ClientGroup
@@ -146,6 +148,8 @@ class Client:
         # Set while the event loop resumes a command that had to wait for this node to catch up with
         # the log. It keeps the command from waiting again.
         self.passed_barrier: Barrier | None = None
+        self.shared_barrier: SharedBarrier | None = None
+        self.place: Place | None = None  # Its latest place in the order of arrival.
         self.writes = WriteHistory()
         self.replies_to_skip: float = 0  # set by CLIENT REPLY SKIP or OFF
         self.last_request = LastRequest(self.began_s)
@@ -402,12 +406,11 @@ class Client:
             self.service.feeds.changes.remove_watcher(self.watcher)
             self.watcher = None
 
-    def feed_monitors(self, requests: Iterable[Argv]) -> None:
+    def feed_monitors(self, requests: Iterable[Argv], database: int | None = None) -> None:
         """Send this client's commands to the node's MONITOR clients."""
         if self.service.feeds.monitors:
-            self.service.feeds.monitors.broadcast(
-                requests, self.database, self.socket.monitor_address
-            )
+            database = self.database if database is None else database
+            self.service.feeds.monitors.broadcast(requests, database, self.socket.monitor_address)
 
     def push(self, message: bytes) -> None:
         """Queue a push message without blocking."""

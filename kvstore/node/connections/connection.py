@@ -1,7 +1,7 @@
 """A client connection, shared between the event loop and the client's own thread.
 
 The client's thread, ``client-N``, does whatever may be slow: a long pipeline, a long command, a
-large value, or waiting for a primary. While it sleeps, the event loop (thread ``raft-loop``) reads
+large value, or waiting for the end of a pause. While it sleeps, the event loop (thread ``raft-loop``) reads
 the socket (``kvstore/node/connections/reader.py``). ``connection_states.py`` says which of the two
 handles the requests at any moment.
 
@@ -28,7 +28,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, Protocol, cast
+from typing import Final, Protocol
 
 from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
 from kvstore.node.client_state.client import Client
@@ -40,7 +40,6 @@ from kvstore.node.connections.connection_states import (
     BATCHED,
     CLOSED,
     IDLE,
-    LISTENING,
     RETURNED,
     TRANSITIONS,
     ConnectionState,
@@ -63,7 +62,6 @@ from kvstore.protocol.fast_path import FAST_PATH_TYPES
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import (
     REPLIES_BYTES_MAX,
-    Argv,
     ChunkedBytes,
     Encoded,
     result_size_bytes,
@@ -108,6 +106,7 @@ class Reader(Protocol):
 
     def register(self, connection: ClientConnection) -> None: ...
     def resume(self, connection: ClientConnection) -> None: ...
+    def reserve_place(self, connection: ClientConnection, start: int = 0) -> None: ...
     def try_charge_parsing(self, cost_s: float) -> bool: ...
     def postpone(self, connection: ClientConnection, cost_s: float) -> None: ...
 
@@ -163,9 +162,9 @@ class ClientConnection:
         self._watches_disconnect = False
         self._lock = threading.Lock()  # It guards ``state``.
         self.state = AWAKE
-        # Work that the event loop has left for the client's thread: commands to execute, and
-        # replies to send.
-        self._returned: Sequence[Argv] = ()
+        # The bytes that have arrived during requests since ``items`` was last empty.
+        self._ahead_bytes = 0
+        # The replies that the event loop has left for the client's thread to send.
         self._unsent: Iterator[Encoded] | None = None
         # An unexpected exception that the event loop got while serving this connection. The
         # client's thread raises it again, and closes the connection.
@@ -174,14 +173,17 @@ class ClientConnection:
     def transition(self, event: str) -> ConnectionState:
         """Apply ``event`` as TRANSITIONS says, and return the previous state. Thread-safe."""
         with self._lock:
-            previous = self.state
-            following = TRANSITIONS[event].get(previous)
-            assert following is not None, f"{event} in state {previous.name}"
-            if following is IDLE and self._service.settings.idle_s_max:
-                # As in Redis, the time that a client has waited for its reply is not idle time.
-                self.client.last_request.at_s = self._service.clock.now_s()
-            self.state = following
-            self._mark_active()
+            return self._transition_locked(event)
+
+    def _transition_locked(self, event: str) -> ConnectionState:
+        previous = self.state
+        following = TRANSITIONS[event].get(previous)
+        assert following is not None, f"{event} in state {previous.name}"
+        if following is IDLE and self._service.settings.idle_s_max:
+            # As in Redis, the time that a client has waited for its reply is not idle time.
+            self.client.last_request.at_s = self._service.clock.now_s()
+        self.state = following
+        self._mark_active()
         return previous
 
     def stop_reading(self) -> None:
@@ -213,14 +215,14 @@ class ClientConnection:
         state = self.state
         if state is BATCHED:
             return self.client.blocked is not None
-        return state in (IDLE, LISTENING) and not self._parser.has_partial
+        return state is IDLE and not self._parser.has_partial
 
     def _is_executing(self) -> bool:
         """Whether this node is working on a request of the client. Any thread may call this.
 
         The result is False while the node waits for the client to send or read data.
         """
-        has_no_request = self.state in (IDLE, LISTENING, CLOSED)
+        has_no_request = self.state in (IDLE, CLOSED)
         return not (has_no_request or self._awaits_client)
 
     # ---- Opening and closing, by the thread that owns the connection ----
@@ -277,6 +279,7 @@ class ClientConnection:
             log_connection_error(client.socket.address, error)
             self._record_failure(error)
         try:
+            service.batch.cancel_reservation(client)
             client.end_transaction()
             engine.requeue_unsent(client)
             engine.finish(client)
@@ -314,8 +317,8 @@ class ClientConnection:
         client = self.client
         client.update_output_buffer()
         self._watches_disconnect = False
-        is_idle = not (client.receives_pushes or client.replies_to_skip)
-        self.transition("sleep" if is_idle else "listen")
+        self._service.batch.cancel_reservation(client)
+        self.transition("sleep")
         self._reader.register(self)
         # Another client may just have named this one in CLIENT TRACKING REDIRECT. This client's
         # thread must then open an output buffer for the invalidation messages.
@@ -332,9 +335,6 @@ class ClientConnection:
                     self._answer([self.items.pop(0)])
             if self.state is RETURNED:
                 self._loop.unregister(self.fd)
-                returned = cast("Sequence[list[bytes]]", self._returned)
-                self.items[:0] = parse_commands([*returned])
-                self._returned = ()
                 self.transition("take_back")
                 self._send_unsent()
             if self._failure is not None:
@@ -554,9 +554,16 @@ class ClientConnection:
             cost_s = parse_cost_s(self.client, data)
             if not self._reader.try_charge_parsing(cost_s):
                 return self._postpone(data, cost_s)
+        return self._take_input(data, dispatch)
+
+    def _take_input(
+        self, data: bytes, dispatch: Callable[[ClientConnection, Sequence[list[bytes]]], bool]
+    ) -> bool:
+        """Finish ``read``: parse the received bytes, and dispatch or keep their commands."""
         parser = self._parser
         commands: Sequence[list[bytes]]
-        if self.state is not IDLE:
+        waiting_count = len(self.items)
+        if self.state is not IDLE or waiting_count:
             commands = []
         elif (session := self.client.session_mode) is None:
             commands = parser.parse_resp_fast_path(data)
@@ -578,10 +585,28 @@ class ClientConnection:
             self._mark_active()
             if self._may_await_rest and self._try_reserve(len(data)):
                 return True
+            # Another thread may be ending the request. The lock makes sure that it sees the new
+            # commands, or that this thread sees the new state.
+            with self._lock:
+                is_batched = self.state is BATCHED
+            if is_batched:
+                return self._keep_input(len(data), waiting_count)
         if self.state is not IDLE or self._at_eof or parser.broken or parser.is_paused:
             self.items += commands
             return False
         return dispatch(self, commands)  # Continues in ``ClientReader._dispatch``.
+
+    def _keep_input(self, size_bytes: int, waiting_count: int) -> bool:
+        """Let the commands that have arrived during a request wait for its end.
+
+        Returns False if the event loop must stop reading, and leave them to the client's thread.
+        """
+        self._ahead_bytes = size_bytes + (self._ahead_bytes if waiting_count else 0)
+        if self.client.blocked is None:
+            self._reader.reserve_place(self, waiting_count)
+        parser = self._parser
+        is_small = self._ahead_bytes < RECEIVE_BYTES and len(self.items) <= REQUEST_COMMANDS_MAX
+        return is_small and not (self._should_close() or parser.is_paused or parser.has_partial)
 
     def _postpone(self, data: bytes, cost_s: float) -> bool:
         """Keep received data to be parsed in a later iteration of the event loop.
@@ -670,7 +695,9 @@ class ClientConnection:
             return
         self._failure = failure
         previous = self.transition("leave_loop")
-        if previous in (IDLE, LISTENING):
+        if previous is IDLE:
+            if self.items and failure is None:
+                self._reader.reserve_place(self)
             self._wake_thread()
         elif previous is BATCHED and (blocked := self.client.blocked):
             # A client in a blocking command such as BLPOP has sent more input, or has disconnected.
@@ -719,23 +746,19 @@ class ClientConnection:
 
     def _wake_for_pushes(self) -> None:
         """Wake the client's thread, so that it opens an output buffer for push messages."""
-        sleeps = self.state in (IDLE, BATCHED, LISTENING)
+        sleeps = self.state in (IDLE, BATCHED)
         if sleeps and not self.client.receives_pushes and self._loop.unregister(self.fd):
             self.leave_loop()
 
     # ---- The thread that completes a batch: it must not block ----
 
-    def retry_on_client_thread(self, commands: Sequence[Argv]) -> None:
-        """Have the client's thread execute these commands, which must not have been proposed."""
-        self._returned = commands
-        self._return_to_thread()
-
     def _defer_replies(self, replies: Iterator[Encoded]) -> None:
         """Hand these replies to the client's thread, which sends them in ``_send_unsent``."""
         self._unsent = replies
-        self._return_to_thread()
+        self.hand_to_thread()
 
-    def _return_to_thread(self) -> None:
+    def hand_to_thread(self) -> None:
+        """End the current request, and let the client's thread go on with the connection."""
         self.transition("return")
         self._reader.pacers.requests.call(partial(self._thread.submit, self._serve))
 
@@ -746,6 +769,9 @@ class ClientConnection:
         data that the socket does not accept at once.
         """
         client, data = self.client, b""
+        if request.kind == "subscribe":
+            self._finish_subscriptions(request)
+            return
         if request.is_fast_path:
             if request.kind == "write":
                 data = resp.OK_LINE * request.size
@@ -754,6 +780,16 @@ class ClientConnection:
         data = data or self._encode_or_defer(request)
         if data:
             self.send_batch_reply(data)
+
+    def _finish_subscriptions(self, request: Request) -> None:
+        """Go on after subscription commands, whose replies were pushed unless they have failed."""
+        if request.error is not None:
+            self._defer_replies(self.executor.reject_subscriptions(request.argvs, request.error))
+            return
+        for argv in request.argvs:
+            request_stats.record_local_command(self.client, argv, None)
+        self.client.update_output_buffer()
+        self._continue_pipeline()
 
     def _encode_or_defer(self, request: Request) -> bytes:
         """Return the encoded replies to ``request``.
@@ -806,12 +842,21 @@ class ClientConnection:
             self._on_send_failure(error)
         if count < len(data):
             self._defer_replies(iter((data[count:],)))
-            return
-        engine.finish(self.client)
-        if self.items or self.client.is_closing:
-            self._reader.resume(self)
         else:
-            self.end_batch()
+            self._continue_pipeline()
+
+    def _continue_pipeline(self) -> None:
+        """Start the client's next request, or wait for one."""
+        client = self.client
+        engine.finish(client)
+        with self._lock:
+            is_done = self.state is BATCHED and not (self.items or client.is_closing)
+            if is_done:
+                if client.place is not None:
+                    self._service.batch.cancel_reservation(client)
+                self._transition_locked("end_batch")
+        if not is_done:
+            self._reader.resume(self)
 
 
 def _set_receive_timeout(sock: socket.socket, seconds: int) -> None:

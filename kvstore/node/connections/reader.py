@@ -19,9 +19,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from kvstore.node.connections.batch import Batch
 from kvstore.node.connections.connection import RECEIVE_BYTES, ClientConnection
 from kvstore.node.connections.tls_handshakes import TlsHandshakes
+from kvstore.node.execution.batch import Batch
+from kvstore.node.execution.pipeline import list_imminent_commands
 from kvstore.node.execution.request_cost import SHORT_S
 from kvstore.node.execution.routing import Route, choose_route
 from kvstore.node.overload.client_pacers import ClientPacers
@@ -50,7 +51,7 @@ class ClientReader:
         self.pacers = ClientPacers(self._loop)
         self.handshakes = TlsHandshakes(service, listen_queues)
         self._receiver = SocketReader(RECEIVE_BYTES)
-        self._batch = Batch(service)
+        self._batch = service.batch = Batch(service)
         # Functions to call in the event loop's next iteration, before it submits the clients'
         # requests. Any thread may append.
         self._deferred: deque[Callable[[], None]] = deque()
@@ -109,6 +110,11 @@ class ClientReader:
     def resume(self, connection: ClientConnection) -> None:
         """Go on with the rest of a pipeline, whose first request has been answered."""
         self._defer(self._resume, connection)
+
+    def reserve_place(self, connection: ClientConnection, start: int = 0) -> None:
+        """Keep later requests from overtaking ``connection.items[start:]``. Only on the loop."""
+        if commands := list_imminent_commands(connection.client, connection.items, start):
+            self._batch.reserve(connection.client, commands)
 
     def _defer(self, call: Callable[..., None], *args: object) -> None:
         self._deferred.append(partial(call, *args))
@@ -206,10 +212,15 @@ class ClientReader:
         if request is None:
             return route is Route.LOCAL and self._try_run_local(connection)
         connection.transition("begin_batch")
+        request.reply_target = connection
         if route is Route.FAST_PATH and request.size == 1:
             batch.add(request)  # One GET or SET is always short, so its cost needs no estimate.
-        else:
+        elif not connection.items:
             batch.add_in_turn(request)
+        else:
+            request.has_successor = True
+            if batch.add_in_turn(request) and request.kind != "wait":
+                self.reserve_place(connection)
         return True
 
     def _try_run_local(self, connection: ClientConnection) -> bool:
@@ -227,6 +238,8 @@ class ClientReader:
         if not replies:
             return False
         connection.transition("begin_batch")
+        if connection.items:
+            self.reserve_place(connection)
         connection.send_batch_reply(replies)
         return True
 
@@ -252,7 +265,7 @@ class ClientReader:
     def _on_passed(self, waiting: _Waiting, error: RaftError | None) -> None:
         """Resume the connections that waited for this node to catch up with the log.
 
-        If ``error`` is set, each command is retried on its client's thread. This may be called
+        If ``error`` is set, each command goes to its client's thread. This may be called
         twice, at the timeout and again when the node has caught up. The second call does nothing.
         """
         due, waiting.connections[:] = waiting.connections[:], []
@@ -260,4 +273,4 @@ class ClientReader:
             if error is None:
                 self._resume(connection, waiting.barrier)
             else:
-                connection.retry_on_client_thread(())
+                connection.hand_to_thread()

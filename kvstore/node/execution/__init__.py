@@ -17,7 +17,7 @@ passes these modules:
 
 The event loop must never block, so it makes one attempt for many clients at once, and continues in
 callbacks. A request that is slow, or has to be retried, goes to the client's own thread
-(``executor.py`` and ``retrying_runner.py``). A *local command*, such as PING or CLIENT LIST, does
+(``executor.py`` and ``runner.py``). A *local command*, such as PING or CLIENT LIST, does
 not touch the store. It needs no attempt, and runs a handler in ``kvstore/node/server_commands/``.
 
 For example, a client sends ``SET a 1``, ``GET a`` and ``INCR n`` together. They become one request

@@ -4,24 +4,23 @@ An ``Attempt`` is one try at executing some requests. It hands them to the Raft 
 the script worker or the queues of blocked clients, and turns the outcome into results. It never
 waits, but continues in callbacks.
 
-The event loop uses one ``Attempt`` for the requests of many clients
-(``kvstore/node/connections/batch.py``). A request that may be slow gets its own ``Attempt`` on its
-client's thread, which sleeps between the callbacks. See ``retrying_runner.py``, which also has the
-rules for retries.
+``batch.py`` starts all attempts on the event loop, most of them for many clients at once. An attempt
+for one request hands its slow steps to the thread that waits for it, if there is one: the encoding
+of a large write, and the execution of a read.
 """
 
 import operator
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import ClassVar, Final
+from typing import Final, cast
 
 from kvstore.errors import ForbiddenError, KVError, StaleAdmissionError
 from kvstore.node.client_state.client import Client
 from kvstore.node.execution.admission import admit
 from kvstore.node.execution.reads import execute_reads
 from kvstore.node.execution.request import PopAck, Request, Transaction, Watch
+from kvstore.node.execution.subscriptions import SubscriptionChange
 from kvstore.node.feeds.blocking.blocked_client import BlockedClient
 from kvstore.node.feeds.tracking.tracking_table import ClientCache
 from kvstore.node.persistence.state_machine import needs_new_admission, write_results
@@ -35,52 +34,57 @@ from kvstore.store.state.entry_payload import Write
 from kvstore.store.state.internal_entries import due_clock_entry
 from kvstore.store.state.store import Result
 from kvstore.version import NOLOOP_SCRIPTS_LEVEL
-from raft.core.errors import AskAgainError, RaftError
+from raft.core.errors import RaftError
 from raft.requests.pending import PendingRequest
 
 _size_of: Final = operator.attrgetter("size")
 _acl_revision_of: Final = operator.attrgetter("acl_revision")
 
 
-class Attempt(ABC):
+class Attempt:
     """One try at executing a group of requests of the same kind, such as writes or reads.
 
-    Writes share one Raft proposal, and reads share one read barrier. The subclass ``BatchAttempt``
-    runs on the event loop, and ``ThreadAttempt`` runs on a client's thread.
+    Writes share one Raft proposal, and reads share one read barrier.
     """
 
-    __slots__ = ("_on_done", "_requests", "_run", "_service")
-    _is_on_loop: ClassVar[bool]
+    __slots__ = ("_on_done", "_requests", "_service")
 
     def __init__(
-        self,
-        requests: list[Request],
-        on_done: Callable[[Sequence[Request], int], None],
-        run: Callable[..., None] = operator.call,
+        self, requests: list[Request], on_done: Callable[[Sequence[Request], int], None]
     ) -> None:
         """Prepare to execute the requests, without starting yet.
 
-        ``on_done(requests, index)`` is called once each request has its results or a ``failure``.
-        ``index`` is that of the last log entry written for them.
-
-        Later steps, as after a commit, are started with ``run(callback, *args)``. So the caller can
-        choose the thread on which they run.
+        ``on_done(some, index)`` is called for each request once it has its results or a ``failure``.
+        ``index`` is that of the last log entry written for it.
         """
-        self._requests, self._on_done, self._run = requests, on_done, run
+        self._requests, self._on_done = requests, on_done
         self._service = requests[0].client.service
 
     def start(self) -> None:
-        match self._requests[0].kind:
+        first = self._requests[0]
+        match first.kind:
             case "write":
                 gate = self._service.scripts.gate
-                if not (gate.is_closed and gate.defer_if_closed(self._on_gate_opened)):
-                    self._start_writes()
+                if first.runs_alone:
+                    self._run_slow_step(self._pass_gate)
+                elif not (gate.is_closed and gate.defer_if_closed(self._on_gate_opened)):
+                    # ``Batch`` has removed the requests of clients that must be redirected.
+                    self._propose(must_check_role=False)
             case "read":
                 self._request_barrier()
             case "script":
-                self._service.run_scripts([*map(self._to_script_request, self._requests)])
+                self._run_slow_step(self._run_scripts)
+            case "subscribe":
+                self._run_slow_step(self._change_subscriptions)
             case _:
                 self._block(*self._requests)
+
+    def _run_slow_step(self, step: Callable[[], None]) -> None:
+        first = self._requests[0]
+        if first.runs_alone and first.run_on_thread is not None:
+            first.run_on_thread(step)
+        else:
+            step()
 
     def _fail(self, error: RaftError | KVError) -> None:
         for request in self._requests:
@@ -89,23 +93,13 @@ class Attempt(ABC):
 
     # ---- Writes ----
 
-    @abstractmethod
-    def _start_writes(self) -> None:
-        """Propose the writes now. Called only if they need not wait for a running Lua script."""
-
-    @abstractmethod
-    def _prepare_proposal(self) -> tuple[int | None, bytes]:
-        """Return the ACL version under which the writes were permitted, and their user's name.
-
-        Both go into the log entry, so that the store can refuse it if the permissions have changed.
-        """
-
-    @abstractmethod
-    def _on_applied(self, pending: PendingRequest) -> None:
-        """Give the requests their results or failure, once their Raft proposal has ended."""
+    def _pass_gate(self) -> None:
+        """Propose the writes, unless they must wait for a running Lua script."""
+        if not self._service.scripts.gate.defer_if_closed(self._on_gate_opened):
+            self._propose(must_check_role=True)
 
     def _on_gate_opened(self) -> None:
-        self._run(partial(self._propose, must_check_role=True))
+        self._run_slow_step(partial(self._propose, must_check_role=True))
 
     def _propose(self, *, must_check_role: bool) -> None:
         """Propose the writes. Continues in ``_on_applied``.
@@ -116,28 +110,51 @@ class Attempt(ABC):
         node is the primary.
         """
         requests, node = self._requests, self._service.node
-        ack_before_apply = requests[0].ack_before_apply
+        first = requests[0]
         sets, tagged_sets, writes = _sort_into_log_order(requests)
-        only_in_term = 0
+        # The store refuses an entry if the user that it names has changed since ``acl_revision``.
+        # A shared entry names none, so a change to any user makes the store refuse it.
+        acl_revision: int | None = min(map(_acl_revision_of, requests))
+        only_in_term, user = 0, b""
         try:
             if must_check_role and not all(r.client.is_served_by_any_node for r in requests):
                 # This node may lose its leadership right after ``check_leading``, so make the
                 # proposal valid only in the current term.
                 only_in_term = node.term
                 node.check_leading()
-            acl_revision, user = self._prepare_proposal()
+            if first.runs_alone:
+                user = first.client.user_name
+                # A client must be able to confirm a popped element even during CLIENT PAUSE, when
+                # the store refuses each entry that has an ``acl_revision``.
+                acl_revision = None if type(first) is PopAck else acl_revision
+                if clock := clock_entry_for(first):
+                    # Proposing the write will raise the same error, and report it.
+                    with suppress(RaftError):
+                        node.propose_later(clock, lambda _: None)
             self._service.proposer.propose_later(
                 writes,
-                partial(self._run, self._on_applied),
+                self._on_applied,
                 sets=sets,
                 tagged_sets=tagged_sets,
-                ack_before_apply=ack_before_apply,
+                ack_before_apply=first.ack_before_apply,
                 acl_revision=acl_revision,
                 user=user,
                 only_in_term=only_in_term,
             )
         except RaftError as error:
             self._fail(error)
+
+    def _on_applied(self, pending: PendingRequest) -> None:
+        """Give the requests their results or failure, once their Raft proposal has ended."""
+        if pending.error is not None:
+            self._fail(pending.error)
+            return
+        self._distribute_results(pending)
+        first = self._requests[0]
+        if first.runs_alone and (cache := first.client.cache) is not None:
+            own = range(pending.last_index - len(pending.commands) + 1, pending.last_index + 1)
+            self._service.feeds.tracking.skip_own_writes(cache, own)
+        self._on_done(self._requests, pending.last_index)
 
     def _distribute_results(self, pending: PendingRequest) -> None:
         """Split the results of one Raft proposal among the requests that it contained."""
@@ -156,35 +173,50 @@ class Attempt(ABC):
                 request.set_results(found)
             request.client.record_proposal(pending)
 
+    def _change_subscriptions(self) -> None:
+        for change in cast("list[SubscriptionChange]", self._requests):
+            change.start(self._on_done)
+        self._service.feeds.subscribers.proposals.propose_unsent()
+
     # ---- Reads ----
 
     def _request_barrier(self) -> None:
         first, node = self._requests[0], self._service.node
         client = first.client
-        if first.is_local:
-            self._read(None)
+        passed = first.barrier.passed if first.barrier else None
+        if first.is_local or passed is not None:
+            self._on_barrier(passed)
             return
         try:
             node.read_later(
-                partial(self._run, self._read),
+                self._on_barrier,
                 forward_to_leader=client.is_readonly or client.is_served_by_any_node,
                 needs_timestamp=first.has_expired_key,
             )
         except RaftError as error:
             self._fail(error)
 
-    def _read(self, barrier: PendingRequest | None) -> None:
+    def _on_barrier(self, barrier: PendingRequest | None) -> None:
         if barrier is not None and barrier.error is not None:
             self._fail(barrier.error)
-        elif error := execute_reads(self._requests, barrier, is_on_loop=self._is_on_loop):
+        elif (run_on_thread := self._requests[0].run_on_thread) is not None:
+            run_on_thread(partial(self._read, barrier, is_on_loop=False))
+        else:
+            self._read(barrier, is_on_loop=True)
+
+    def _read(self, barrier: PendingRequest | None, *, is_on_loop: bool) -> None:
+        if error := execute_reads(self._requests, barrier, is_on_loop=is_on_loop):
             self._fail(error)
         else:
             self._on_done(self._requests, 0)
 
     # ---- Scripts, which run here or on the primary ----
 
+    def _run_scripts(self) -> None:
+        self._service.run_scripts([*map(self._to_script_request, self._requests)])
+
     def _to_script_request(self, request: Request) -> ScriptRequest:
-        client, on_done = request.client, partial(self._run, self._on_script_done, request)
+        client, on_done = request.client, partial(self._on_script_done, request)
         on_written = None
         # Redis hides a script's writes from its NOLOOP client, except in the mode BCAST. Here the
         # log index tells whose writes they are, so the script can't share its entry.
@@ -231,6 +263,12 @@ class Attempt(ABC):
     def _block(self, request: Request) -> None:
         """Start a command that blocks if no element is available. Continues in ``_on_unblocked``."""
         client, (argv,) = request.client, request.argvs
+        if not (client.is_served_by_any_node or request.is_local):
+            try:
+                self._service.node.check_leading()
+            except RaftError as error:
+                self._fail(error)
+                return
 
         def refusal() -> KVError | None:
             client.refresh_user()
@@ -239,7 +277,7 @@ class Attempt(ABC):
                 client.service.access.record_denial(client, found)
             return found if isinstance(found, KVError) else None
 
-        callbacks = refusal, partial(track_reads, request), partial(self._run, self._on_unblocked)
+        callbacks = refusal, partial(track_reads, request), self._on_unblocked
         client.blocked = BlockedClient(
             argv,
             request.database,
@@ -256,12 +294,17 @@ class Attempt(ABC):
         client.update_blocked_index()
         client.feed_monitors([argv])
         request.was_monitored = True
-        self._service.blocked_clients.block(client.blocked)
+        blocked_clients = self._service.blocked_clients
+        blocked_clients.block(client.blocked)
+        if request.run_on_thread is not None:  # Nobody reads the socket meanwhile.
+            client.socket.watch_disconnect(partial(blocked_clients.unblock, client.blocked))
 
     def _on_unblocked(self, result: Result | None, last_index: int) -> None:
         (request,) = self._requests
         client, blocked = request.client, request.client.blocked
         assert blocked is not None
+        if request.run_on_thread is not None:
+            client.socket.unwatch_disconnect()
         client.finish_blocking()
         pops = client.unacked_pops
         if blocked.is_served_after_eof and not client.disconnected_while_waiting:
@@ -281,69 +324,9 @@ class Attempt(ABC):
         self._on_done(self._requests, last_index)
 
 
-class BatchAttempt(Attempt):
-    """Executes the requests of many clients together, on the event loop."""
-
-    __slots__ = ()
-    _is_on_loop = True
-
-    def _start_writes(self) -> None:
-        # No check for leadership is needed. The caller, ``Batch``, has already removed the requests
-        # of clients that must be redirected to the primary.
-        self._propose(must_check_role=False)
-
-    def _prepare_proposal(self) -> tuple[int | None, bytes]:
-        # The store refuses a log entry if the ACL user that it names has changed meanwhile. These
-        # writes may belong to many users, so the entry names none. A change to any user then makes
-        # the store refuse the whole entry, and each client's thread retries its own request.
-        return min(map(_acl_revision_of, self._requests)), b""
-
-    def _on_applied(self, pending: PendingRequest) -> None:
-        # AskAgainError means that nothing was executed, and that a retry may succeed. Any other
-        # error is sent to the clients. Even a missing primary is not worth a retry, because Raft
-        # has already waited for one.
-        if isinstance(pending.error, AskAgainError):
-            self._fail(pending.error)
-        else:
-            self._distribute_results(pending)
-            self._on_done(self._requests, pending.last_index)
-
-
-class ThreadAttempt(Attempt):
-    """Executes one request on its client's thread. ``RequestRunner`` handles any retries."""
-
-    __slots__ = ()
-    _is_on_loop = False
-
-    def _start_writes(self) -> None:
-        self._propose(must_check_role=True)
-
-    def _prepare_proposal(self) -> tuple[int | None, bytes]:
-        """Return the ACL revision under which the request was authorized, and its user's name.
-
-        The store refuses the write if that user has changed since. If the request sets an expiry in
-        Unix time, this method may also propose the entry from ``clock_entry_for``.
-        """
-        (request,) = self._requests
-        if clock := clock_entry_for(request):
-            # Ignore an error here. Proposing the write will raise the same error, and report it.
-            with suppress(RaftError):
-                self._service.node.propose_later(clock, lambda _: None)
-        # A client must be able to confirm a popped element (``PopAck``) even during CLIENT PAUSE.
-        # But during a pause the store refuses any entry whose ``acl_revision`` is set, so pass
-        # None.
-        acl_revision = None if type(request) is PopAck else request.acl_revision
-        return acl_revision, request.client.user_name
-
-    def _on_applied(self, pending: PendingRequest) -> None:
-        if pending.error is not None:
-            self._fail(pending.error)
-            return
-        self._distribute_results(pending)
-        if (cache := self._requests[0].client.cache) is not None:
-            own = range(pending.last_index - len(pending.commands) + 1, pending.last_index + 1)
-            self._service.feeds.tracking.skip_own_writes(cache, own)
-        self._on_done(self._requests, pending.last_index)
+def log_rank_of(request: Request) -> int:
+    """Return the number of the request's group in ``_sort_into_log_order``, counted from 0."""
+    return 2 if type(request.argvs) is not FastPathSets else 1 if request.tags else 0
 
 
 def _sort_into_log_order(

@@ -1,9 +1,9 @@
 """Executes a client's commands.
 
-Any command can run on the client's own thread, and quick ones can also run on the event loop.
+The client's own thread can take any command, and the event loop answers the quick local ones.
 
-Reads, writes and scripts are grouped into requests (``pipeline.py``), which ``retrying_runner.py``
-runs. Any other command, such as PING, has a handler function in
+Reads, writes and scripts are grouped into requests (``pipeline.py``), which ``runner.py`` submits to
+the event loop. Any other command, such as PING, has a handler function in
 ``kvstore/node/server_commands/handler_table.py``.
 """
 
@@ -25,14 +25,18 @@ from kvstore.errors import (
 from kvstore.node.access.users import default_user
 from kvstore.node.client_state.batch_session import ResumeRequest
 from kvstore.node.client_state.client import Client
-from kvstore.node.client_state.client_states import OPEN
 from kvstore.node.execution import admission, engine, request_stats
 from kvstore.node.execution.multi import TRANSACTION_COMMANDS, TransactionHandler
 from kvstore.node.execution.pipeline import next_request
 from kvstore.node.execution.reply_encoding import encode, encode_all
 from kvstore.node.execution.request import NOT_DONE, Request
 from kvstore.node.execution.resume import Replay
-from kvstore.node.execution.retrying_runner import RequestRunner
+from kvstore.node.execution.runner import RequestRunner
+from kvstore.node.execution.subscriptions import (
+    SubscriptionChange,
+    prepare_for_pushes,
+    take_subscription_commands,
+)
 from kvstore.node.feeds.psync.replica_server import RedisReplica
 from kvstore.node.peers.cluster_secret import REPAIR_CALLER_ID
 from kvstore.node.server_commands import (
@@ -64,8 +68,6 @@ _MULTI: Final = registry.COMMANDS["MULTI"]
 _UNLOGGED: Final = frozenset(("EXEC", "TOP", "MEMORY|SCAN", "ONCE|PROBE"))
 # Up to this many ACL commands in a row share one wait for the other nodes.
 ACL_GROUP_MAX: Final = 100
-# Up to this many SUBSCRIBEs and UNSUBSCRIBEs in a row share one commit.
-SUBSCRIBE_GROUP_MAX: Final = 1000
 
 
 class Executor:
@@ -88,6 +90,7 @@ class Executor:
         "flush": the caller must send all replies so far before it continues.
         """
         self.runner.reset_pipeline_timeout()
+        self._client.shared_barrier = None
         return self._execute_all(items)
 
     def execute_on_loop(self, items: Sequence[ParsedRequest]) -> list[bytes]:
@@ -215,12 +218,13 @@ class Executor:
             if not spec.runs_on_loop(first):
                 raise WouldBlockError
             return start + 1, self._execute_local(spec, first)
-        request, _ = next_request(client, items, start, spec)
+        request, end = next_request(client, items, start, spec)
         if request is not None:
+            request.has_successor = end < len(items)
             return self._execute_request(request, start)
         if resubscribes or "subscribes" in spec.flags:
-            group = [first, *self._take_subscriptions(items, start, spec)]
-            return start + len(group), self._subscribe(FUNCTIONS[spec.name], group)
+            group = take_subscription_commands(client, items, start) or [first]
+            return start + len(group), self._subscribe(group)
         return self._execute_on_thread(items, start, spec)
 
     def _execute_on_thread(
@@ -470,61 +474,51 @@ class Executor:
 
     # ---- Commands that turn the connection into a stream ----
 
-    def _take_subscriptions(
-        self, items: Sequence[ParsedRequest], start: int, spec: CommandSpec
-    ) -> Iterator[Argv]:
-        """Yield the commands after a SUBSCRIBE or the like that can share its commit."""
-        names = pubsub_commands.SUBSCRIPTION_KINDS
-        for item in items[start + 1 : start + SUBSCRIBE_GROUP_MAX] if spec.name in names else ():
-            found = admission.admit(self._client, item)
-            if isinstance(found, KVError) or found.name not in names:
-                return
-            yield cast("Argv", item)
-
-    def _subscribe(self, handler: Callable[..., Reply], group: Sequence[Argv]) -> Iterable[Encoded]:
+    def _subscribe(self, group: Sequence[Argv]) -> Iterator[Encoded]:
         """Run commands such as SUBSCRIBE together. The replies are sent as push messages."""
-        if (
-            self._client.wire_protocol == "lines"
-            and "resp" in (spec := registry.lookup(group[0])).flags
-        ):
+        client, spec = self._client, registry.lookup(group[0])
+        if client.wire_protocol == "lines" and "resp" in spec.flags:
             text = f"{spec.name} needs Redis' protocol: use redis-cli"
             yield from self._reject(group, BadRequestError(text))
             return
         yield b""  # Flush all earlier replies first.
-
-        def subscribe() -> None:
-            self._prepare_for_pushes()
-            handler(self._client, *group)
-            self._service.access.check_subscriptions(self._client)
-
-        error = self.runner.run_with_retry(subscribe, needs_primary=False)
+        if spec.name in pubsub_commands.SUBSCRIPTION_KINDS:
+            error = self._change_subscriptions(SubscriptionChange(client, group))
+        else:
+            start = partial(self._start_stream, spec, group[0])
+            error = self.runner.run_with_retry(start, needs_primary=False)
+        if error is not None:
+            yield from self.reject_subscriptions(group, error)
+            return
         for argv in group:
-            if error is None:
-                request_stats.record_local_command(self._client, argv, None)
-            # Only some of the commands may be too large, and an UNSUBSCRIBE is never refused for
-            # the sake of a SUBSCRIBE.
-            elif len(group) > 1 and (
-                isinstance(error, TooLargeError)
-                or not pubsub_commands.parse_subscription_request(argv).is_subscribe
-            ):
-                yield from self._subscribe(handler, [argv])
+            request_stats.record_local_command(client, argv, None)
+
+    def _change_subscriptions(self, change: SubscriptionChange) -> KVError | None:
+        def prepare() -> None:
+            if change.must_catch_up:
+                self._service.proposer.catch_up(forward_to_leader=True)
+            change.prepare()
+
+        change.error = self.runner.run_with_retry(prepare, needs_primary=False)
+        self.runner.execute(change)
+        return change.error
+
+    def _start_stream(self, spec: CommandSpec, argv: Argv) -> None:
+        prepare_for_pushes(self._client)
+        FUNCTIONS[spec.name](self._client, argv)
+        self._service.access.check_subscriptions(self._client)
+
+    def reject_subscriptions(self, group: Sequence[Argv], error: KVError) -> Iterator[Encoded]:
+        """Yield the replies to subscription commands that have failed together."""
+        for argv in group:
+            name = registry.lookup(argv).name
+            # Only some of the commands may be too large, and neither an UNSUBSCRIBE nor a PING is
+            # refused for the sake of a SUBSCRIBE.
+            is_innocent = name == "PING" or "UNSUBSCRIBE" in name
+            if len(group) > 1 and (is_innocent or isinstance(error, TooLargeError)):
+                yield from self._execute_all([cast("list[bytes]", argv)])
             else:
                 yield from self._reject([argv], error)
-
-    def _prepare_for_pushes(self) -> None:
-        """Open the output buffer, through which a subscribing client gets its messages.
-
-        Raises NoPrimaryError if this node is closing a failover client's connection. That client
-        then subscribes at another node.
-        """
-        client = self._client
-        # A stopping node must not close a client that has just subscribed. It checks for
-        # subscriptions under this same lock (``ClientMover._try_end``), so the two can't race.
-        with self._service.feeds.tracking.lock:
-            if client.state is not OPEN and client.session_mode and not client.is_listening:
-                raise NoPrimaryError("this node is closing its connections")
-            client.open_output_buffer()
-        client.socket.stop_probing(self._service.settings.dead_peer_timeout_s)
 
     def _stream_backup(self, argv: Argv) -> Iterable[Encoded]:
         options = [arg.upper() for arg in argv[1:]]

@@ -26,7 +26,7 @@ from kvstore.node.client_state.client import Client
 from kvstore.node.execution import admission, request_stats
 from kvstore.node.execution.reply_encoding import is_resumable
 from kvstore.node.execution.request import QueuedTransaction
-from kvstore.node.execution.retrying_runner import RequestRunner
+from kvstore.node.execution.runner import RequestRunner
 from kvstore.node.persistence.state_machine import LOADING_TEXT
 from kvstore.node.service.proposals import as_logged
 from kvstore.protocol.arguments import NoDatabaseError
@@ -250,7 +250,7 @@ class TransactionHandler:
         if must_catch_up or client.cache is not None:
             return None
         specs = (each.command for each in queue.commands if not isinstance(each, KVError))
-        if not all(spec.is_for_store or "in_batch" in spec.flags for spec in specs):
+        if not all(spec.is_for_store or {"in_batch", "on_loop"} <= spec.flags for spec in specs):
             return None
         watched, machine = None, self._service.machine
         if client.watched.versions:

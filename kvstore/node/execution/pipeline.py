@@ -2,7 +2,7 @@
 
 Such a group is a ``Request``. Each request costs a round trip between nodes, so requests are made
 as long as possible. Consecutive writes, scripts and transactions form one request, along with the
-short reads between them. The event loop and the clients' threads both use this module, so they
+short reads and the local commands between them. The event loop and the clients' threads both use this module, so they
 split at the same points.
 
 While other clients are active, a request also ends once it holds a *quantum* of work, which is a
@@ -11,11 +11,11 @@ split.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
-from itertools import islice
+from itertools import islice, takewhile
 from operator import attrgetter
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 from kvstore.errors import KVError
 from kvstore.node.client_state.client import Client
@@ -25,6 +25,7 @@ from kvstore.node.execution.admission import (
     find_exempt_specs,
     is_fully_available,
 )
+from kvstore.node.execution.logged_reads import LoggedReadBudget
 from kvstore.node.execution.multi import watch_error
 from kvstore.node.execution.request import (
     MixedPipeline,
@@ -36,14 +37,22 @@ from kvstore.node.execution.request import (
     TransactionPipeline,
     Watch,
 )
-from kvstore.node.execution.request_cost import ARGUMENT_S, SIMPLE_COMMAND_S, command_cost_s
+from kvstore.node.execution.request_cost import (
+    ARGUMENT_S,
+    COMMAND_S,
+    SIMPLE_COMMAND_S,
+    VISITED_BYTE_S,
+    command_cost_s,
+)
 from kvstore.node.persistence.rewrites import can_rewrite_all, is_swap
+from kvstore.node.server_commands.discovery_commands import guaranteed_copies
+from kvstore.protocol.arguments import parse_database
 from kvstore.protocol.command import Command
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Argv
 from kvstore.store.commands import registry
-from kvstore.store.commands.dispatch import simple_kind
+from kvstore.store.commands.dispatch import COMMANDS_WITH_DATABASE_ARG, simple_kind
 from kvstore.store.state.transactions import COMMANDS_BYTES_MAX, queued_command_size_bound
 
 # A longer pipeline is split into several proposals.
@@ -54,7 +63,7 @@ _ITEMS_MAX: Final = 3 * REQUEST_COMMANDS_MAX
 PIPELINE_REQUEST_BYTES_MAX: Final = 4 * 1024 * 1024
 # Pipelined writes execute as one request, even with up to this many reads or PINGs between two of
 # them.
-READS_BETWEEN_WRITES_MAX: Final = 10
+READS_BETWEEN_WRITES_MAX: Final = 50
 # Ordinary commands between two scripts are sent to the script worker together with those scripts,
 # but only up to this many. More become a separate request, because the store executes them faster.
 COMMANDS_BETWEEN_SCRIPTS_MAX: Final = 50
@@ -62,7 +71,11 @@ COMMANDS_BETWEEN_SCRIPTS_MAX: Final = 50
 _MULTI: Final = registry.COMMANDS["MULTI"]
 _EXEC: Final = registry.COMMANDS["EXEC"]
 _STORE_KINDS: Final[Sequence[RequestKind]] = ("write", "read", "script")
-_READ_ONLY_KINDS: Final = ("read", "call")  # These change nothing and run no script.
+_READ_ONLY_KINDS: Final = ("read", "call", "watch")  # These change no key and run no script.
+# Only this many commands keep their place in the order of arrival while they wait. A longer
+# pipeline must not hold up other clients.
+IMMINENT_COMMANDS_MAX: Final = 128
+_IMMINENT_FLAGS: Final = frozenset(("read", "write", "script", "subscribes", "fast", "on_loop"))
 
 
 def next_request(
@@ -78,17 +91,37 @@ def next_request(
     assert not isinstance(first, KVError)
     if may_block(spec, first):
         return Request(client, [first], "wait"), start + 1
-    if not (spec.is_for_store or spec.name == "MULTI"):
-        is_watch = spec.name == "WATCH" and watch_error(client, first) is None
-        return Watch(client, first) if is_watch else None, start + 1
+    is_watch = spec.name == "WATCH" and watch_error(client, first) is None
+    if not (spec.is_for_store or spec.name == "MULTI" or is_watch):
+        return None, start + 1
     if spec.name == "ONCE":
         return PopAck(client, [first], "write"), start + 1
-    if len(items) == start + 1:  # A single command is the common case.
-        request_kind = _grouping_traits_of(spec).kind
-        return Request(client, [first], request_kind) if request_kind else None, start + 1
-    pipeline = _RequestBuilder(client, items[start : start + _ITEMS_MAX], spec)
-    request = pipeline.build(is_last=start + _ITEMS_MAX >= len(items))
-    return request, start + (len(request.sent_commands()) if request else 1)
+    request: Request | None = None
+    if len(items) > start + 1:
+        pipeline = _RequestBuilder(client, items[start : start + _ITEMS_MAX], spec)
+        request = pipeline.build(is_last=start + _ITEMS_MAX >= len(items))
+    elif kind := _grouping_traits_of(spec).kind:  # A single command is the common case.
+        request = Request(client, [first], kind)
+    if request is None:
+        return Watch(client, first) if is_watch else None, start + 1
+    return request, start + len(request.sent_commands())
+
+
+def list_imminent_commands(
+    client: Client, items: Sequence[ParsedRequest], start: int
+) -> list[Command]:
+    """Return those of ``items[start:]`` that will execute soon, because nothing slow is ahead."""
+    commands: list[Command] = []
+    for item in items:
+        if type(item) is not Command or item.spec.flags.isdisjoint(_IMMINENT_FLAGS):
+            break
+        if may_block(item.spec, item):
+            break
+        # Any number of subscription commands share one commit.
+        if len(commands) >= IMMINENT_COMMANDS_MAX and "subscribes" not in item.spec.flags:
+            return []
+        commands.append(item)
+    return [] if client.service.pause.is_active else commands[start:]
 
 
 def next_simple_request(client: Client, items: Sequence[Any]) -> Request | None:
@@ -198,23 +231,31 @@ class _GroupingTraits:
 
 @cache  # There are only a few hundred specs.
 def _grouping_traits_of(spec: CommandSpec) -> _GroupingTraits:
-    flags, name = spec.flags, spec.name
-    request_kind = next(
-        (request_kind for request_kind in _STORE_KINDS if request_kind in flags),
-        "call" if "in_batch" in flags else None,
-    )
-    # Treat DBSIZE as slow, to keep it out of requests that contain scripts. Those run in the script
-    # worker, which would have to fetch all key names to count them.
-    is_slow = "fast" not in flags or name == "DBSIZE"
-    # The reads and writes that are grouped with a script run in the script worker, which can't
-    # execute the SESSION commands.
-    excludes_scripts = spec.group == "session"
-    excludes_scripts |= is_slow and "logged" in flags
-    return _GroupingTraits(request_kind, is_slow and request_kind == "read", excludes_scripts)
+    flags = spec.flags
+    kind = next((each for each in _STORE_KINDS if each in flags), None)
+    is_slow = "fast" not in flags
+    # The reads and writes that are grouped with a script run in the script worker. That can't execute
+    # the SESSION commands, and would have to fetch all key names for a read such as DBSIZE.
+    excludes_scripts = spec.group == "session" or (is_slow and "logged" in flags)
+    is_read = kind == "read" or "logged" in flags
+    excludes_scripts |= is_read and not (spec.first_key or spec.more_keys)
+    return _GroupingTraits(kind, is_slow and kind == "read", excludes_scripts)
 
 
+_WATCH_TRAITS: Final = _GroupingTraits("watch", is_long=False, excludes_scripts=True)
 _LONG_READS: Final = frozenset(spec for spec in registry.TABLE if _grouping_traits_of(spec).is_long)
+_MAY_WRITE: Final = frozenset(
+    (_EXEC, *(spec for spec in registry.TABLE if spec.flags & {"write", "script"}))
+)
 _spec_of: Final = attrgetter("spec")
+
+
+class _Run(NamedTuple):
+    """Consecutive commands outside MULTI that run in one database."""
+
+    commands: Sequence[Argv]
+    kinds: Sequence[RequestKind]
+    database: int
 
 
 class _RequestBuilder:
@@ -230,7 +271,10 @@ class _RequestBuilder:
         self._exempt = find_exempt_specs(client) if is_available else ()
         self._may_inline_transactions = _may_inline_transactions(client)
         self._is_disk_tight = not can_rewrite_all(client.service.machine.disk.last)
+        self._database = client.database  # That of the next command, after any SELECT so far.
         self._split_points = client.service.blocked_clients.pipeline_splitter(client.database)
+        self._read_budget = LoggedReadBudget(client.service.machine)
+        self._is_watching = False  # A WATCH has been consumed, and its EXEC or UNWATCH has not.
         self._first_spec = first
         self._count = 0  # The number of items consumed so far.
         # A node that is out of memory or disk space still allows a few writes from a client that
@@ -242,15 +286,13 @@ class _RequestBuilder:
         self._size_bytes = 0
         self._cost_s = 0.0
         self._quantum_s = client.service.fair_queue.quantum_for(client.flow)
-        # What the request holds so far, in order. Each element is either a transaction, or a run of
-        # commands outside MULTI. A run is two parallel lists: the commands, and their kinds
-        # ("read", "write" and so on).
-        self._segments: list[
-            PipelinedTransaction | tuple[Sequence[Argv], Sequence[RequestKind]]
-        ] = []
-        # The latest commands outside MULTI, which are not in ``_segments`` yet.
+        # What the request holds so far, in order.
+        self._segments: list[PipelinedTransaction | _Run] = []
+        # The latest commands outside MULTI, which are not in ``_segments`` yet, with their kinds.
         self._commands: list[Argv] = []
         self._kinds: list[RequestKind] = []
+        # For each database in which ``_commands`` run: where it begins there, and its number.
+        self._databases = [(0, client.database)]
         # "read" if all commands so far are reads, "write" if all are writes, and so on. None for a
         # mixture, and for scripts.
         self._uniform_kind: RequestKind | None = None
@@ -275,8 +317,8 @@ class _RequestBuilder:
         if not (self._segments or self._included_count):
             # There is no write or script, so the request consists of the leading reads. It ends
             # before the first command that does not touch the store (kind "call"), such as PING.
-            self._included_count = (*self._kinds, "call").index("call")
-        elif is_end and not self._has_long and "call" not in self._kinds[self._included_count :]:
+            self._included_count = len([*takewhile("read".__eq__, self._kinds)])
+        elif is_end and not self._has_long and {*self._kinds[self._included_count :]} == {"read"}:
             # The pipeline ends with reads. Run them together with the writes, which saves a
             # separate read barrier.
             self._included_count = len(self._commands)
@@ -296,24 +338,26 @@ class _RequestBuilder:
         return request
 
     def _build_non_multi_request(
-        self, commands: Sequence[Argv], kinds: Sequence[RequestKind]
+        self, commands: Sequence[Argv], kinds: Sequence[RequestKind], database: int
     ) -> Request:
         """Build the request for a sequence of commands outside of any transaction."""
         only_reads = self._uniform_kind == "read" or len(self._segments) == 1
         is_uniform = len({*kinds}) == 1 and (kinds[0] not in _READ_ONLY_KINDS or only_reads)
         return (
-            Request(self._client, commands, kinds[0])
+            Request(self._client, commands, kinds[0], database)
             if is_uniform
-            else MixedPipeline(self._client, commands, kinds)
+            else MixedPipeline(self._client, commands, kinds, database)
         )
 
     def _close_segment(self) -> None:
         """Move the current run of commands outside MULTI to ``_segments``, and start a new run."""
-        if self._included_count:
-            self._segments.append(
-                (self._commands[: self._included_count], self._kinds[: self._included_count])
-            )
+        ends = [begin for begin, _ in self._databases[1:]] + [self._included_count]
+        for (begin, database), end in zip(self._databases, ends, strict=True):
+            if begin < (end := min(end, self._included_count)):
+                run = _Run(self._commands[begin:end], self._kinds[begin:end], database)
+                self._segments.append(run)
         self._commands, self._kinds, self._included_count = [], [], 0
+        self._databases = [(0, self._database)]
 
     def _has_room(self) -> bool:
         """Whether the pipeline has another command, and the request is not full yet."""
@@ -346,25 +390,89 @@ class _RequestBuilder:
             # may skip that part, so only the first command is certain to have passed it. End the
             # request here, and let SWAPDB begin the next.
             return False
-        traits = _grouping_traits_of(spec)
-        if (
-            traits.kind is None
-            or spec.name == "ONCE"
-            or may_block(spec, item)
-            or not self._fits(traits, 1)
-        ):
+        if not spec.is_for_store:
+            return self._consume_local_command(spec, item)
+        traits, size_bytes = _grouping_traits_of(spec), queued_command_size_bound(item)
+        assert traits.kind is not None
+        # After WATCH, a write of the client itself would make its transaction fail.
+        is_too_early = self._is_watching and traits.kind != "read" and "logged" not in spec.flags
+        if is_too_early or spec.name == "ONCE" or may_block(spec, item):
             return False
-        if self._split_points.must_split_before(item):
+        cost_s = command_cost_s(self._client, spec, item, size_bytes)
+        if traits.is_long and not self._has_long:
+            visited_bytes = self._read_budget.try_charge(self._database, spec, item)
+            if visited_bytes is not None:
+                traits = replace(traits, is_long=False)
+                cost_s += VISITED_BYTE_S * visited_bytes
+        if not self._fits(traits, 1) or self._split_points.must_split_before(item):
             return False
+        self._cost_s += cost_s
+        self._append(item, traits, size_bytes)
+        if traits.kind != "read":
+            self._read_budget.writes.append((self._database, item))
+            # A WATCH must not be included without the rest of its transaction.
+            self._included_count = (
+                self._included_count if self._is_watching else len(self._commands)
+            )
+        return True
+
+    def _consume_local_command(self, spec: CommandSpec, item: Argv) -> bool:
+        """Add a command that does not touch the store, if it can be answered after later writes."""
+        client = self._client
+        if not (self._segments or self._included_count or self._is_write_near()):
+            return False  # Without a write, the reads around this command share their barrier.
+        if spec.name == "WATCH":
+            # If its transaction follows in this request, no other client's write can come between.
+            may_inline = self._may_inline_transactions and self._may_mix_kinds
+            if not (may_inline and self._fits(_WATCH_TRAITS, 1)) or watch_error(client, item):
+                return False
+            self._is_watching = True
+            self._append(item, _WATCH_TRAITS, 0)
+            return True
+        # SCRIPT EXISTS would see the script of a later EVAL.
+        traits = _GroupingTraits("call", is_long=False, excludes_scripts=spec.group == "scripting")
+        if not (_can_answer_later(client, spec, item) and self._fits(traits, 1)):
+            return False
+        if "selects" in spec.flags and not self._select(item):
+            return False
+        self._is_watching &= spec.name != "UNWATCH"
+        self._cost_s += COMMAND_S
+        self._append(item, traits, 0)
+        return True
+
+    def _is_write_near(self) -> bool:
+        near = self._items[self._count : self._count + READS_BETWEEN_WRITES_MAX + 1]
+        return any(type(item) is Command and item.spec in _MAY_WRITE for item in near)
+
+    def _select(self, select: Argv) -> bool:
+        """Let the commands after ``select`` run in its database. Return False if they can't."""
+        service = self._client.service
+        try:
+            database = service.store.databases.check(parse_database(select[1]))
+        except KVError:
+            return False
+        if database == self._database:
+            return True
+        if service.blocked_clients.count and self._may_have_fed():
+            return False
+        self._split_points = service.blocked_clients.pipeline_splitter(database)
+        self._database = database
+        self._databases.append((len(self._commands) + 1, database))
+        return True
+
+    def _may_have_fed(self) -> bool:
+        """Whether the commands so far may have pushed for a client that is blocked in any database."""
+        if self._split_points.may_have_fed or self._has_script:
+            return True
+        consumed = cast("Sequence[Argv]", self._items[: self._count])
+        return any(registry.lookup(argv).name in COMMANDS_WITH_DATABASE_ARG for argv in consumed)
+
+    def _append(self, item: Argv, traits: _GroupingTraits, size_bytes: int) -> None:
+        assert traits.kind is not None
         self._commands.append(item)
         self._kinds.append(traits.kind)
-        size_bytes = queued_command_size_bound(item)
-        self._cost_s += command_cost_s(self._client, spec, item, size_bytes)
         self._record_consumed(traits, 1, size_bytes)
         self._count += 1
-        if traits.kind not in _READ_ONLY_KINDS:
-            self._included_count = len(self._commands)
-        return True
 
     def _consume_transaction(self) -> bool:
         """Add a whole MULTI ... EXEC to the request, if it has only reads, writes and scripts.
@@ -391,6 +499,8 @@ class _RequestBuilder:
             traits = _grouping_traits_of(spec)
             is_long |= traits.is_long
             excludes_scripts |= traits.excludes_scripts
+            if traits.kind != "read":
+                self._read_budget.writes.append((self._database, item))
             # Call ``must_split_before`` for every command, even after it has returned True. It also
             # records which keys are pushed to.
             is_cut |= self._split_points.must_split_before(item)
@@ -398,7 +508,9 @@ class _RequestBuilder:
             return False
         if not specs or size_bytes > COMMANDS_BYTES_MAX:
             return False
-        transaction = PipelinedTransaction(client, specs, items[self._count : at + 1])
+        transaction = PipelinedTransaction(
+            client, specs, items[self._count : at + 1], self._database
+        )
         if self._is_disk_tight and client.service.rewrite_error(
             transaction.commands_with_databases()
         ):
@@ -412,6 +524,7 @@ class _RequestBuilder:
             self._included_count = len(self._commands)
             self._close_segment()
         self._segments.append(transaction)
+        self._is_watching = False
         self._cost_s += cost_s
         self._record_consumed(traits, len(specs), size_bytes)
         self._count = at + 1
@@ -454,6 +567,17 @@ class _RequestBuilder:
             self._has_script, self._since_script_count = True, 0
         else:
             self._since_script_count += count
+
+
+def _can_answer_later(client: Client, spec: CommandSpec, argv: Argv) -> bool:
+    """Whether a local command may execute after the writes that follow it in its pipeline."""
+    if "awaits_copies" not in spec.flags:
+        return spec.runs_in_batch(argv)
+    # The command does not block if the commit itself makes enough copies.
+    service = client.service
+    is_async = service.settings.replication == "async"
+    copies_count = 0 if is_async else guaranteed_copies(service.node.membership)
+    return len(argv[1]) == 1 and argv[1].isdigit() and int(argv[1]) <= copies_count
 
 
 def _may_mix_kinds(client: Client, *, is_available: bool) -> bool:

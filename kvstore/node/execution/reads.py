@@ -31,7 +31,7 @@ _acl_revision_of: Final = attrgetter("acl_revision")
 class ReadAgainError(NoPrimaryError):
     """An internal signal that a read was not executed, and can be retried at once.
 
-    For example, the store was busy. Clients never see this error.
+    For example, the primary has changed. Clients never see this error.
     """
 
 
@@ -41,7 +41,8 @@ def execute_reads(
     """Execute read requests until all are done or STEP_S_MAX seconds have passed.
 
     Returns an error if none of them can run now, and otherwise None. ``barrier`` is the completed
-    read barrier, or None for a stale read of the local state.
+    read barrier, or None for a stale read of the local state. The event loop does not wait for a
+    busy store, and leaves the requests without results instead.
     """
     service = requests[0].client.service
     machine, clock = service.machine, service.clock
@@ -57,7 +58,7 @@ def execute_reads(
         # While the store is loading, a stale read gets LOADING. A linearizable read gets the same
         # error as during a failover.
         loading = LoadingError if barrier is None else NoPrimaryError
-        return loading(LOADING_TEXT) if machine.is_loading else ReadAgainError("the store is busy")
+        return loading(LOADING_TEXT) if machine.is_loading else None
     try:
         if barrier is not None and service.node.is_outdated(barrier):
             return ReadAgainError("another node may have led since the read barrier")
@@ -69,6 +70,8 @@ def execute_reads(
                 machine.store, requests, now_ms, lambda: clock.now_s() > until_s
             )
         for request in remaining:
+            if request.barrier is not None and barrier is not None:
+                request.barrier.set_passed(barrier, clock.now_s())
             is_read = _read(
                 request, now_ms, until_s, is_stale=barrier is None, is_on_loop=is_on_loop
             )

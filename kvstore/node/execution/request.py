@@ -20,6 +20,9 @@ from kvstore.errors import (
 )
 from kvstore.node.client_state.batch_session import precedes_write, tags_of
 from kvstore.node.client_state.client import Client
+from kvstore.node.client_state.read_barrier import SharedBarrier
+from kvstore.node.execution.retries import RetryPolicy
+from kvstore.node.overload.arrival_order import Place
 from kvstore.protocol.batch_tag import PRECEDES_WRITE, BatchTag
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import OK, QUEUED, Argv, LazyReply, Reply, SimpleString, concatenated
@@ -33,11 +36,13 @@ from kvstore.version import BARE_READS_LEVEL
 from raft.core.errors import RaftError
 
 # The kind says where a request goes: "write" to the log, "read" to the store, "script" to the
-# script worker, and "wait" to the queues of blocked clients. A "call" is a local command, which
-# does not touch the store.
-RequestKind = Literal["write", "read", "script", "wait", "call"]
+# script worker, "wait" to the queues of blocked clients, and "subscribe" to the table of
+# subscriptions. The other two are only for single commands of a ``MixedPipeline``. A "call" is a
+# local command, which does not touch the store. A "watch" is a WATCH that has nothing to watch for,
+# because its transaction is in the same request.
+RequestKind = Literal["write", "read", "script", "wait", "subscribe", "call", "watch"]
 
-_WRITING_KINDS: Final = ("write", "script")
+_UNLOGGED_KINDS: Final = ("call", "watch")
 # The store can refuse any write with these errors, whatever the command is.
 _REFUSALS: Final = (MovedAwayError, StaleAdmissionError)
 # With these errors, Raft or the store refuses a whole log entry. They are never a read's own reply.
@@ -50,19 +55,13 @@ NOT_DONE: Final[Result] = LazyReply(lambda: None), 0
 
 
 class ReplyTarget(Protocol):
-    """The connection to which the event loop delivers the results of a request.
-
-    Its methods may be called on any thread, and must not block.
-    """
+    """The connection or the waiting thread that gets the results of a request."""
 
     def send_results(self, request: Request) -> None:
-        """Send the request's replies.
+        """Take a finished request. Any thread may call this, and it must not block.
 
-        If the request stopped early, the client's own thread executes its remaining commands.
+        If the request has stopped early, its remaining commands are still to be executed.
         """
-
-    def retry_on_client_thread(self, argvs: Sequence[Argv]) -> None:
-        """Hand these unexecuted commands from the event loop to the connection's thread."""
 
 
 class Request:
@@ -76,8 +75,18 @@ class Request:
     __slots__ = (
         *("client", "database", "failure", "error", "results", "argvs", "size", "reply_target"),
         *("is_fast_path", "strings", "was_monitored", "kind", "size_bytes", "tags", "acl_revision"),
-        *("ack_before_apply", "has_expired_key", "is_local", "cost_s"),
+        *("ack_before_apply", "has_expired_key", "is_local", "cost_s", "__dict__"),
     )
+    reply_target: ReplyTarget  # It is set before the request goes to ``Batch``.
+    # Most requests keep the following defaults, so creating one does not pay for them.
+    runs_alone = False  # The request gets an attempt of its own, instead of joining a queue.
+    # If a client's thread waits for the request, this gives it the slow steps of an attempt.
+    run_on_thread: Callable[[Callable[[], None]], None] | None = None
+    has_successor = False  # More commands of the client have arrived, and may share its barrier.
+    barrier: SharedBarrier | None = None
+    place: Place | None = None  # It is set if the request has a place of its own.
+    retry_policy: RetryPolicy | None = None
+    is_stale = False  # Nothing was executed, because a user or a pause has changed since admission.
     watched: Watched | None = None  # The keys that a transaction watches.
     # For a ``MixedPipeline``: how many of its commands are reads, and how many don't touch the
     # store, such as PING.
@@ -90,15 +99,13 @@ class Request:
         client: Client,
         argvs: Sequence[Argv],
         kind: RequestKind,
-        reply_target: ReplyTarget | None = None,
+        database: int | None = None,
     ) -> None:
+        """``database`` is needed only after a pipelined SELECT that has not been executed yet."""
         self.client = client
         self.argvs = argvs
         self.kind = kind
-        # The connection to which the event loop passes the results. It is None if the client's
-        # thread runs the request and waits for them.
-        self.reply_target = reply_target
-        self.database = client.database
+        self.database = client.database if database is None else database
         # The revision of the ACL under which the request was admitted.
         self.acl_revision = client.acl_revision
         # In a batch session, each command has a tag that makes it execute only once, even if the
@@ -125,7 +132,7 @@ class Request:
         # Why the last attempt gave no results. Unlike ``error``, this may be followed by a retry.
         self.failure: RaftError | KVError | None = None
         self.ack_before_apply = False  # The writes are answered before they are applied.
-        # True for a stale read, which this node answers from its own data, even without a primary.
+        # True if this node answers by itself, even without a primary, as it does a stale read.
         self.is_local = False
         self.has_expired_key = False  # The last attempt at this read found an expired key.
 
@@ -263,10 +270,17 @@ class MixedPipeline(Request):
 
     __slots__ = ("_kinds", "_wraps_reads", "calls_count", "reads_count")
 
-    def __init__(self, client: Client, argvs: Sequence[Argv], kinds: Sequence[RequestKind]) -> None:
-        super().__init__(client, argvs, "script" if "script" in kinds else "write")
+    def __init__(
+        self,
+        client: Client,
+        argvs: Sequence[Argv],
+        kinds: Sequence[RequestKind],
+        database: int | None = None,
+    ) -> None:
+        super().__init__(client, argvs, "script" if "script" in kinds else "write", database)
         self._kinds = kinds
-        self.reads_count, self.calls_count = kinds.count("read"), kinds.count("call")
+        self.reads_count = kinds.count("read")
+        self.calls_count = kinds.count("call") + kinds.count("watch")
         self.size -= self.calls_count
         # A node of level 11 accepts a read in the log only inside an EXEC.
         self._wraps_reads = client.service.machine.store.cluster_level.level < BARE_READS_LEVEL
@@ -275,14 +289,14 @@ class MixedPipeline(Request):
         writes = super().enveloped_commands()
         if not self.calls_count:
             return writes
-        return [*compress(writes, (kind != "call" for kind in self._kinds))]
+        return [*compress(writes, (kind not in _UNLOGGED_KINDS for kind in self._kinds))]
 
     def log_commands(self) -> list[Write]:
         writes = self.enveloped_commands()
         if self.client.wire_protocol == "lines":
             writes = [(envelope, _rewrite_get_as_gets(argv)) for envelope, argv in writes]
         if self._wraps_reads:
-            kinds = (kind for kind in self._kinds if kind != "call")
+            kinds = (kind for kind in self._kinds if kind not in _UNLOGGED_KINDS)
             return [
                 (NO_ENVELOPE, encode_exec([write])) if kind == "read" else write
                 for kind, write in zip(kinds, writes, strict=True)
@@ -295,6 +309,8 @@ class MixedPipeline(Request):
         for at, kind in enumerate(self._kinds):
             if kind == "call":
                 found.insert(at, NOT_DONE)
+            elif kind == "watch":
+                found.insert(at, (_reply_to_idle_watch(self.client, self.argvs[at]), 0))
             elif kind == "read":
                 reply = found[at][0]
                 if isinstance(reply, KVError):
@@ -335,11 +351,13 @@ class MixedPipeline(Request):
         The other commands can still be executed.
         """
         is_unknown = self.error is not None and not self.error.definite
-        return (kind in _WRITING_KINDS or (is_unknown and kind == "read") for kind in self._kinds)
+        return (is_unknown if kind == "read" else kind != "call" for kind in self._kinds)
 
     def key_accesses(self) -> Iterable[tuple[int, Sequence[Argv]]]:
         done = zip(self.argvs, self._kinds, self.results)  # noqa: B905  # ``strict`` is slow
-        own = [argv for argv, kind, each in done if kind != "script" and each is not NOT_DONE]
+        own = [
+            argv for argv, kind, each in done if kind in ("write", "read") and each is not NOT_DONE
+        ]
         if not self.client.touches_keys:
             return ((self.database, _commands_exempt_from_no_touch(own)),)
         return ((self.database, own),)
@@ -387,7 +405,7 @@ class TransactionPipeline(Request):
         end = 0
         for member in self.members:
             begin, end = end, end + member.size
-            if found := results[begin:end]:
+            if (found := results[begin:end]) or not member.size:
                 member.set_results(found)
 
     def set_script_replies(self, replies: Sequence[Reply] | None) -> None:
@@ -449,6 +467,7 @@ class Transaction(Request):
         writes: list[Write],
         watched: Watched | None,
         exec_argv: Argv,
+        database: int | None = None,
     ) -> None:
         """Build the request from the queued commands, ``writes``, and their ``specs``.
 
@@ -464,7 +483,7 @@ class Transaction(Request):
                 break
             if "read" not in spec.flags:
                 kind = "write"
-        super().__init__(client, [argv for _, argv in writes], kind)
+        super().__init__(client, [argv for _, argv in writes], kind, database)
         self._specs, self._writes = specs, writes
         self.watched = watched
         self._is_single = kind == "write" and len(writes) == 1 and not (watched or self.tags)
@@ -541,11 +560,15 @@ class PipelinedTransaction(Transaction):
     frame: Sequence[Argv] = (_MULTI, _EXEC)
 
     def __init__(
-        self, client: Client, specs: Sequence[CommandSpec], sent_argvs: Sequence[Argv]
+        self,
+        client: Client,
+        specs: Sequence[CommandSpec],
+        sent_argvs: Sequence[Argv],
+        database: int,
     ) -> None:
         """``sent_argvs`` are the commands from MULTI to EXEC, and ``specs`` describe those between."""
-        writes = client.service.proposer.with_envelopes(sent_argvs[1:-1], client.database)
-        super().__init__(client, specs, writes, None, sent_argvs[-1])
+        writes = client.service.proposer.with_envelopes(sent_argvs[1:-1], database)
+        super().__init__(client, specs, writes, None, sent_argvs[-1], database)
         self._sent_argvs = sent_argvs
 
     def sent_commands(self) -> Sequence[Argv]:
@@ -593,7 +616,10 @@ class SimpleTransactions(Request):
         if not self.members:
             self.members = [
                 PipelinedTransaction(
-                    self.client, [*map(registry.lookup, body)], [_MULTI, *body, _EXEC]
+                    self.client,
+                    [*map(registry.lookup, body)],
+                    [_MULTI, *body, _EXEC],
+                    self.database,
                 )
                 for body in self._bodies
             ]
@@ -731,6 +757,17 @@ class Watch(Request):
 
     def key_accesses(self) -> Iterable[tuple[int, Sequence[Argv]]]:
         return ()
+
+
+def _reply_to_idle_watch(client: Client, argv: Argv) -> Reply:
+    """Return the reply to a WATCH that has watched nothing, because its EXEC ran along with it.
+
+    A failover client needs a token. No key has the version 1, so if that client ever has to continue
+    the WATCH at another node, its transaction fails.
+    """
+    if client.session_mode is None:
+        return OK
+    return SimpleString(f"OK {','.join('1' * (len(argv) - 1))} 0")
 
 
 def _transaction_replies(commands_count: int, exec_reply: Reply) -> list[Result]:

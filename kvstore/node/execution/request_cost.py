@@ -15,6 +15,7 @@ from kvstore.node.execution.request import Request
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.fast_path import FAST_PATH_TYPES
 from kvstore.protocol.replies import Argv
+from kvstore.store.state.transactions import queued_commands_size_bound
 
 # The fixed processor time of an ordinary command, in seconds: to parse, check, log, count and
 # answer it.
@@ -25,6 +26,7 @@ SIMPLE_COMMAND_S: Final = 12e-6
 COLUMNAR_COMMAND_S: Final = 5e-6
 ARGUMENT_S: Final = 1e-6
 BYTE_S: Final = 2e-9
+VISITED_BYTE_S: Final = 20e-9  # The time for each byte of a collection that a read goes through.
 # The time that is assumed for a script without a measurement. A secondary does not run scripts that
 # write, so it never learns their time.
 UNMEASURED_SCRIPT_S: Final = 500e-6
@@ -72,6 +74,13 @@ def request_cost_s(request: Request) -> float:
             for spec, argv in request.commands_with_specs():
                 request.cost_s += command_cost_s(request.client, spec, argv, sum(map(len, argv)))
     return request.cost_s
+
+
+def measure_size(request: Request) -> int:
+    """Set ``request.size_bytes`` for a write or a script, with any watched keys, and return it."""
+    size_bytes = request.size_bytes or queued_commands_size_bound(request.argvs)
+    request.size_bytes = size_bytes + (request.client.watched.size_bytes if request.watched else 0)
+    return request.size_bytes
 
 
 def is_short(request: Request) -> bool:

@@ -4,8 +4,8 @@ This module also notes which clients have taken a job from a work queue, as with
 clients may finish their jobs even when the node is out of memory or disk space
 (``kvstore/node/memory/consumer_reserve.py``). Any thread may call this module.
 
-Rule 1: each request is recorded here exactly once, whether the event loop or a client's thread ran
-it. So the counters, MONITOR and the key accesses all see the same requests.
+Rule 1: each request is recorded here exactly once, by the event loop or by the thread that has
+submitted it. So the counters, MONITOR and the key accesses all see the same requests.
 
 Rule 2: requests that finish together are recorded together. Recording a pipeline of plain SETs or
 GETs takes no longer than recording one command.
@@ -52,6 +52,7 @@ def record_arrival(client: Client, requests: Sequence[ParsedRequest]) -> None:
         last.command = requests.name  # type: ignore[attr-defined]
     elif isinstance(item := requests[-1], list):
         last.command = registry.full_command_name(item)
+    client.shared_barrier = None  # It began before these commands arrived.
     last.at_s = client.service.clock.now_s()
     last.leader_changes = client.service.node.internal.leader_changes
 
@@ -208,7 +209,8 @@ def _feed_monitors(requests: Iterable[Request]) -> None:
         elif request.results and not request.was_monitored:
             done = zip(request.argvs, request.results, strict=False)
             shown = [argv for argv, result in done if result is not NOT_DONE]
-            request.client.feed_monitors([*request.frame[:1], *shown, *request.frame[1:]])
+            framed = [*request.frame[:1], *shown, *request.frame[1:]]
+            request.client.feed_monitors(framed, request.database)
 
 
 def _flatten_groups(requests: Iterable[Request]) -> Iterator[Request]:

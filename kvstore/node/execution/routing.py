@@ -4,12 +4,13 @@ This is the counterpart of ``processCommand`` in Redis. It runs on the event loo
 ``raft-loop``), which serves all clients and peers and must never block. ``ClientReader``
 (``kvstore/node/connections/reader.py``) calls it, and sends the request on its way.
 
-The route only affects speed. Every route gives the same reply, which ``tests/cluster/request_paths`` checks.
+The route only affects speed. Every route gives the same reply, which ``tests/cluster/request_paths``
+checks with each of them switched off in turn.
 """
 
 from collections.abc import Sequence
 from enum import Enum, auto
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from kvstore.errors import KVError
 from kvstore.node.client_state.batch_session import precedes_write
@@ -19,22 +20,28 @@ from kvstore.node.execution.admission import Shortcut, admit, is_paused
 from kvstore.node.execution.engine import clock_entry_for
 from kvstore.node.execution.executor import Executor
 from kvstore.node.execution.pipeline import REQUEST_COMMANDS_MAX, next_request, next_simple_request
-from kvstore.node.execution.request import ReplyTarget, Request
-from kvstore.node.execution.request_cost import BYTE_S
-from kvstore.node.execution.retrying_runner import BLOCKING_ARGS_MAX
+from kvstore.node.execution.request import Request
+from kvstore.node.execution.request_cost import BYTE_S, measure_size
+from kvstore.node.execution.runner import BLOCKING_ARGS_MAX
+from kvstore.node.execution.subscriptions import SubscriptionChange, take_subscription_commands
+from kvstore.node.feeds.pubsub import weigh_compilation
 from kvstore.protocol.command import Command
 from kvstore.protocol.fast_path import FAST_PATH_TYPES
 from kvstore.protocol.parser import ParsedRequest
+from kvstore.protocol.subscription_kind import SubscriptionKind
 from kvstore.store.commands.dispatch import parse_commands
 from kvstore.store.state.transactions import queued_commands_size_bound
-from raft.core.limits import STEP_ITEM_BYTES_MAX
+from raft.core.limits import SHARED_ENTRY_BYTES_MAX, STEP_ITEM_BYTES_MAX
+
+# A restricted user's subscriptions are all checked again at each change. The event loop does that
+# for up to this many.
+CHECKED_SUBSCRIPTIONS_MAX: Final = 1000
 
 
 class Route(Enum):
     """The ways to execute a request, from the cheapest to the most general.
 
-    On the first three routes, the event loop executes many clients' requests together
-    (``kvstore/node/connections/batch.py``).
+    On the first four routes, the event loop builds the request, and the client's thread sleeps.
     """
 
     # All commands are ``SET key value``, or all are ``GET key``. They are executed in bulk, without
@@ -46,13 +53,16 @@ class Route(Enum):
     # Any other request for the store that is quick enough for the event loop. Each of its commands
     # is first checked for permissions, free memory and so on (``admit``).
     ADMITTED = auto()
+    # A run of commands such as SUBSCRIBE.
+    SUBSCRIPTION = auto()
     # The event loop answers at once: a command such as PING, a command queued by MULTI, or an error.
     LOCAL = auto()
-    # The client's own thread executes the request, because it may be slow or may have to wait.
+    # The client's own thread takes the command, because it may be slow or may have to wait. For a
+    # command on the store, the thread builds a request and submits it to the event loop.
     THREAD = auto()
 
 
-class Connection(ReplyTarget, Protocol):
+class Connection(Protocol):
     """What routing needs of a ``ClientConnection``."""
 
     client: Client
@@ -80,16 +90,23 @@ def choose_route(
         connection.items += parse_commands([*received])
         return Route.THREAD, None
 
-    # The client's commands can't execute together with other clients' commands in three cases:
+    # The client's commands need its own thread in four cases:
     #
-    # - The connection is closing, so its own thread must run its last requests in order.
+    # - The connection is closing, so its own thread must see its last requests through.
+    # - CLIENT REPLY has turned its replies off.
     # - CLIENT PAUSE is active, and the event loop can't wait.
     # - The client uses CLIENT TRACKING NOLOOP, so its writes need log entries of their own.
     may_batch = (
         client.state is OPEN
+        and not client.replies_to_skip
         and not client.service.pause.is_active
         and (client.cache is None or not client.cache.mode.no_loop)
     )
+    if client.receives_pushes:
+        # Only the client's thread can keep an ordinary reply in order with push messages.
+        connection.items += parse_commands([*received])
+        request = _take_subscriptions(connection) if may_batch and connection.items else None
+        return Route.SUBSCRIPTION if request else Route.THREAD, request
     # The two routes that skip the checks execute commands at once, so they can't be used inside
     # MULTI (``client.queue``).
     may_skip_admission = may_batch and client.queue is None and shortcut.is_open_for_client(client)
@@ -109,13 +126,15 @@ def choose_route(
         return Route.SIMPLE, request
     if may_batch and (request := _take_admitted(connection)):
         return Route.ADMITTED, request
+    if may_batch and (request := _take_subscriptions(connection)):
+        return Route.SUBSCRIPTION, request
     if _can_answer_at_once(connection):
         return Route.LOCAL, None
     return Route.THREAD, None
 
 
 def _is_stale_read(client: Client, kind: str) -> bool:
-    # The client's thread must execute stale reads, because the event loop executes only
+    # The client's thread submits stale reads, because the queues of the event loop have only
     # linearizable ones. ``is_readonly`` comes first because it is cheaper than the property.
     return client.is_readonly and kind == "read" and client.allows_stale_reads
 
@@ -137,7 +156,7 @@ def _fast_path(connection: Connection, commands: Any, shortcut: Shortcut) -> Req
         # Plain SETs are normally copied into the log as raw bytes, which implies database 0. This
         # client has selected another database, so convert its SETs to ordinary commands.
         commands = parse_commands([*commands])
-    return Request(client, commands, kind, connection)
+    return Request(client, commands, kind)
 
 
 def _take_simple(
@@ -179,7 +198,6 @@ def _take_simple(
         request.cost_s += BYTE_S * request.size_bytes
         if request.size_bytes > STEP_ITEM_BYTES_MAX:
             return None
-    request.reply_target = connection
     connection.items = items[len(request.sent_commands()) :]
     return request
 
@@ -213,7 +231,6 @@ def _take_admitted(connection: Connection) -> Request | None:
         return None
     if not _fits_in_batch(request):
         return None
-    request.reply_target = connection
     connection.items = items[end:]
     return request
 
@@ -241,14 +258,8 @@ def _fits_in_batch(request: Request) -> bool:
     For a write or a script, this also sets ``request.size_bytes``.
     """
     client = request.client
-    if request.calls_count:
+    if request.kind in ("write", "script") and measure_size(request) > STEP_ITEM_BYTES_MAX:
         return False
-    if request.kind in ("write", "script"):
-        request.size_bytes = request.size_bytes or queued_commands_size_bound(request.argvs)
-        if request.watched:
-            request.size_bytes += client.watched.size_bytes
-        if request.size_bytes > STEP_ITEM_BYTES_MAX:
-            return False
     match request.kind:
         case "wait":
             # The event loop does not take a blocking command with many arguments. Nor does it take
@@ -261,6 +272,36 @@ def _fits_in_batch(request: Request) -> bool:
         case "read":
             return not (_is_stale_read(client, request.kind) or request.has_long_read)
     return not clock_entry_for(request)
+
+
+# ---- SUBSCRIPTION ----
+
+
+def _take_subscriptions(connection: Connection) -> Request | None:
+    """Move the first commands of ``connection.items`` into a request, if they (un)subscribe.
+
+    Returns None, and moves nothing, if they fail a check or would take the event loop too long.
+    """
+    client, items = connection.client, connection.items
+    if type(first := items[0]) is not Command or "subscribes" not in first.spec.flags:
+        return None
+    if client.wire_protocol != "resp" or client.queue is not None or client.cache is not None:
+        return None
+    count = client.service.feeds.pubsub.count(client, *SubscriptionKind)
+    if count > CHECKED_SUBSCRIPTIONS_MAX and not client.is_unrestricted:
+        return None
+    if not (commands := take_subscription_commands(client, items, 0)):
+        return None
+    change = SubscriptionChange(client, commands)
+    weight = sum(weigh_compilation(r.kind, name) for r in change.requests for name in r.names)
+    if change.must_catch_up or weight > SHARED_ENTRY_BYTES_MAX:
+        return None
+    try:
+        change.prepare()
+    except KVError:
+        return None
+    connection.items = items[len(commands) :]
+    return change
 
 
 # ---- LOCAL ----
@@ -277,7 +318,7 @@ def _can_answer_at_once(connection: Connection) -> bool:
         # This client may get push messages. Its replies must stay in order with those messages, and
         # only the client's own thread can ensure that.
         return False
-    if client.state is not OPEN or connection.has_partial_request:
+    if client.state is not OPEN or client.replies_to_skip or connection.has_partial_request:
         return False
     if client.service.pause.is_active and is_paused(client, first):
         return False

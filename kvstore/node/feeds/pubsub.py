@@ -14,7 +14,7 @@ only collects messages, and ``flush`` sends each subscriber all of its messages 
 
 import math
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Final, NamedTuple, Protocol
 
@@ -71,6 +71,8 @@ class SubscriptionRequest(NamedTuple):
     names: Sequence[bytes]  # An UNSUBSCRIBE without names ends all subscriptions of its kind.
 
 
+# A request, or a function that returns the reply to a PING between two requests.
+SubscriptionStep = SubscriptionRequest | Callable[[], bytes]
 Message = tuple[SubscriptionKind, bytes, bytes]  # (kind, channel, payload)
 Listeners = dict[Subscriber, None]  # an ordered set, oldest subscription first
 _NO_LISTENERS: Final[Listeners] = {}
@@ -138,7 +140,7 @@ class PubSub:
     def execute(
         self,
         subscriber: Subscriber,
-        requests: Sequence[SubscriptionRequest],
+        steps: Sequence[SubscriptionStep],
         compiled: Mapping[bytes, Matcher],
         position: bytes = b"",
     ) -> None:
@@ -150,7 +152,11 @@ class PubSub:
         with self._lock:
             self.flush()
             frames: list[bytes] = []
-            for is_subscribe, kind, names in requests:
+            for step in steps:
+                if callable(step):
+                    frames.append(step())
+                    continue
+                is_subscribe, kind, names = step
                 if not frames or subscriber not in self._names:
                     frames.append(position)
                 action = b"subscribe" if is_subscribe else b"unsubscribe"

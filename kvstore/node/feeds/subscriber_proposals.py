@@ -1,7 +1,8 @@
 """``SubscriberProposals``: proposes this node's changes to the table of subscriptions.
 
-Rule 1: one proposal is in flight at a time. The commands that arrive meanwhile share the next one,
-so thousands of clients that subscribe or leave at once need few log entries.
+Rule 1: a client's change is first proposed along with the batch of writes in which it has waited
+(``propose_unsent``). Any other command waits until no proposal is in flight. So thousands of clients
+that subscribe or leave at once need few log entries.
 
 Rule 2: a command is repeated until it is committed or withdrawn. That is safe, because the table
 ignores duplicates (``kvstore/store/state/subscriptions.py``).
@@ -54,11 +55,14 @@ class SubscriberProposals:
         self.last_error: RaftError | None = None  # the outcome of the last proposal
         # Called with the commands that a full disk has refused. They stay in the queue.
         self.on_full_disk: Callable[[Sequence[SubscriberCommand]], None] = lambda _: None
-        # Guards the three fields below. Nothing else is locked while it is held.
+        # Guards the five fields below. Nothing else is locked while it is held.
         self._lock = threading.Lock()
         # The commands that are not known to be committed, by subscriber id and attempt.
         self._queue: dict[tuple[bytes, int], Sequence[SubscriberCommand]] = {}
-        self._is_busy = False  # A proposal is scheduled or in flight.
+        # Those of them that are not in flight.
+        self._unsent: dict[tuple[bytes, int], Sequence[SubscriberCommand]] = {}
+        self._is_scheduled = False
+        self._in_flight_count = 0  # The number of proposals.
         self._lingering: deque[tuple[float, bytes, int]] = deque()  # (since, id, attempt)
         # Only ``cron`` uses the next three fields.
         self._term = node.term
@@ -72,7 +76,8 @@ class SubscriberProposals:
     def submit(self, *commands: SubscriberCommand) -> None:
         """Queue one subscriber's commands, in place of any earlier ones of the same attempt."""
         with self._lock:
-            self._queue[commands[0].id, commands[0].attempt] = commands
+            key = commands[0].id, commands[0].attempt
+            self._queue[key] = self._unsent[key] = commands
         self._schedule()
 
     def drop(self, id_: bytes, attempt: int, *, lingers: bool = False) -> None:
@@ -82,6 +87,7 @@ class SubscriberProposals:
         """
         with self._lock:
             self._queue.pop((id_, attempt), None)
+            self._unsent.pop((id_, attempt), None)
             row = self._machine.store.subscriptions.rows.get(id_)
             if row is None or row.attempt != attempt:
                 return
@@ -92,20 +98,28 @@ class SubscriberProposals:
 
     def _schedule(self) -> None:
         with self._lock:
-            if self._is_busy or not self._queue:
+            if self._is_scheduled or self._in_flight_count or not self._unsent:
                 return
-            self._is_busy = True
-        self._node.call_soon(self._propose_queued)
+            self._is_scheduled = True
+        self._node.call_soon(self._propose_scheduled)
 
-    def _propose_queued(self) -> None:
-        if self._defer_if_closed(self._propose_queued):
+    def _propose_scheduled(self) -> None:
+        self._is_scheduled = False
+        if not self._in_flight_count:
+            self.propose_unsent()
+
+    def propose_unsent(self) -> None:
+        """Propose the first commands that are not in flight, ahead of any later write."""
+        if not self._unsent or self._defer_if_closed(self.propose_unsent):
             return
         with self._lock:
             # Proposing may take the store lock, which is held for long while a snapshot loads.
-            if not self._queue or self._machine.is_loading:
-                self._is_busy = False
+            if not self._unsent or self._machine.is_loading:
                 return
-            commands = _take_batch(self._queue.values())
+            commands = _take_batch(self._unsent.values())
+            for command in commands:
+                self._unsent.pop((command.id, command.attempt), None)
+            self._in_flight_count += 1
         writes: list[Write] = [(NO_ENVELOPE, each.encode()) for each in commands]
         try:
             self._propose(writes, lambda pending: self._on_outcome(commands, pending.error))
@@ -114,11 +128,15 @@ class SubscriberProposals:
 
     def _on_outcome(self, commands: Sequence[SubscriberCommand], error: RaftError | None) -> None:
         with self._lock:
-            self._is_busy, self.last_error = False, error
-            for command in commands if error is None else ():
+            self._in_flight_count, self.last_error = self._in_flight_count - 1, error
+            for command in commands:
                 queued = self._queue.get(key := (command.id, command.attempt))
-                if queued and queued[-1] is command:
+                if not (queued and queued[-1] is command):
+                    continue
+                if error is None:
                     del self._queue[key]
+                else:
+                    self._unsent[key] = queued
         if isinstance(error, NoSpaceError):
             self.on_full_disk(commands)
         # After most errors, the next ``cron`` tries again.

@@ -22,12 +22,15 @@ docs/adr/0057.
 """
 
 import hashlib
+import math
 import re
 import secrets
 import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
+from queue import SimpleQueue
 from typing import Final, NamedTuple
 
 from kvstore.errors import (
@@ -39,7 +42,13 @@ from kvstore.errors import (
     from_raft,
 )
 from kvstore.node.feeds.message_backlog import MessageBacklog
-from kvstore.node.feeds.pubsub import Message, PubSub, Subscriber, SubscriptionRequest
+from kvstore.node.feeds.pubsub import (
+    Message,
+    PubSub,
+    Subscriber,
+    SubscriptionRequest,
+    SubscriptionStep,
+)
 from kvstore.node.feeds.subscriber_proposals import SubscriberProposals
 from kvstore.node.persistence.state_machine import StoreMachine
 from kvstore.protocol.glob_patterns import Matcher
@@ -60,6 +69,7 @@ from kvstore.store.state.subscriptions import measure_subscription
 from kvstore.version import LOGGED_MESSAGES_LEVEL
 from raft.core.errors import NoSpaceError, RaftError
 from raft.node import RaftNode
+from raft.requests.pending import PendingRequest
 
 COMMIT_WAIT_S: Final = 5.0  # how long a client waits for the commit of its change
 LEAVE_WAIT_S: Final = 0.5  # the same for QUIT and RESET, which must work without a majority
@@ -103,12 +113,13 @@ class _Change:
     action: Action
     added: Sequence[Subscription]
     matchers: Mapping[bytes, Matcher]
-    requests: Sequence[SubscriptionRequest] = ()
+    on_done: Callable[[KVError | None], None]  # It is called on the event loop.
+    steps: Sequence[SubscriptionStep] = ()
     removed: Sequence[Subscription] = ()  # These may be among ``added`` too.
     next_index: int = 0  # for TAKE: the replay begins with this entry
     skipped_count: int = 0  # for TAKE: the client has read this many messages of the replay
     error: KVError | None = None
-    done: threading.Event = field(default_factory=threading.Event)
+    reserved_bytes: int = 0  # its part of ``Subscribers._pending_bytes``
 
 
 @dataclass(eq=False)
@@ -154,10 +165,12 @@ class Subscribers(ApplyObserver):
         # Whether the backlog has begun anew, so that the positions of all nodes' subscribers may be
         # too old for it.
         self._needs_mark = True
-        proposals.on_full_disk = self._wake_waiters
+        self._deadlines_s: dict[_Registration, float] = {}  # for those that have a change
+        self._timer = node.loop.call_at(math.inf, self._expire_changes)
+        proposals.on_full_disk = self._on_full_disk
         machine.add_observer(self)
 
-    # ---- A client's thread ----
+    # ---- A client's thread, or the event loop in its place ----
 
     def needs_log(self, client: Subscriber, requests: Sequence[SubscriptionRequest]) -> bool:
         """Whether these requests begin a subscription that belongs in the table."""
@@ -178,39 +191,40 @@ class Subscribers(ApplyObserver):
         """Whether the client gets its messages from the log, so that an outage only delays them."""
         return client in self._by_client
 
-    def execute(
+    def start_change(
         self,
         client: Subscriber,
-        requests: Sequence[SubscriptionRequest],
+        steps: Sequence[SubscriptionStep],
+        matchers: Mapping[bytes, Matcher],
         check_permissions: Callable[[], None],
+        on_done: Callable[[KVError | None], None],
         *,
         needs_log: bool,
     ) -> None:
-        """Begin and end subscriptions, and wait until all is confirmed. Raises KVError.
+        """Begin and end subscriptions, and call ``on_done`` once all is confirmed or refused.
 
-        ``check_permissions`` is called once ``list_subscriptions`` has the new ones. Without
-        ``needs_log``, the log is used only to end a subscription that is in the table.
+        ``matchers`` is from ``PubSub.prepare``. ``check_permissions`` is called once
+        ``list_subscriptions`` has the new ones. Without ``needs_log``, the log is used only to end a
+        subscription that is in the table. Raises TooLargeError, and then does nothing.
         """
+        requests = [each for each in steps if isinstance(each, SubscriptionRequest)]
         added = [(r.kind, name) for r in requests if r.is_subscribe for name in r.names]
-        matchers = self.pubsub.prepare(client, added)
         with self._lock:
             registration = self._by_client.get(client)
             removed = self.pubsub.list_ended(client, requests)
             if not (self.has_table if needs_log else registration and removed):
-                self.pubsub.execute(client, requests, matchers)
+                self.pubsub.execute(client, steps, matchers)
                 if needs_log:
                     self._unlogged[client] = None
+                self._node.call_soon(partial(on_done, None))
                 return
-            reserved_bytes = self._reserve_room(client, added)
-            registration = registration or self._register(client)
             action = Action.ADD if added else Action.REMOVE
-            change = registration.change = _Change(action, added, matchers, requests, removed)
-        try:
-            check_permissions()
-            self._commit(registration, change)
-        finally:
-            with self._lock:
-                self._pending_bytes -= reserved_bytes
+            change = _Change(action, added, matchers, on_done, steps, removed)
+            change.reserved_bytes = self._reserve_room(client, added)
+            registration = registration or self._register(client)
+            registration.change = change
+        check_permissions()
+        self._queue_change(registration, change)
 
     def _reserve_room(self, client: Subscriber, subscriptions: Sequence[Subscription]) -> int:
         """Add the size of the new subscriptions to ``_pending_bytes``, and return that size.
@@ -243,7 +257,9 @@ class Subscribers(ApplyObserver):
         """
         if read_count < position.unlogged_count:
             raise _gone("can't replay a message that is not in the log")
-        change = _Change(Action.TAKE, subscriptions, self.pubsub.prepare(client, subscriptions))
+        outcome: SimpleQueue[KVError | None] = SimpleQueue()
+        matchers = self.pubsub.prepare(client, subscriptions)
+        change = _Change(Action.TAKE, subscriptions, matchers, outcome.put)
         change.next_index = position.next_index
         change.skipped_count = read_count - position.unlogged_count
         registration = _Registration(client, position.secret, True, attempt, change=change)
@@ -256,7 +272,9 @@ class Subscribers(ApplyObserver):
                 self._close(earlier, "it has continued on another connection", lingers=True)
             self._by_client[client] = self._by_id[registration.id] = registration
         check_permissions()
-        self._commit(registration, change)
+        self._queue_change(registration, change)
+        if (error := outcome.get()) is not None:
+            raise error
 
     def _register(self, client: Subscriber) -> _Registration:
         self._unlogged.pop(client, None)
@@ -264,31 +282,34 @@ class Subscribers(ApplyObserver):
         self._by_client[client] = self._by_id[registration.id] = registration
         return registration
 
-    def _commit(self, registration: _Registration, change: _Change) -> None:
-        """Propose a change, and wait until it is applied. Raises KVError."""
+    def _queue_change(self, registration: _Registration, change: _Change) -> None:
+        # The timeout of an UNSUBSCRIBE closes its connection, so it must outlast any failover.
+        wait_s = FAILOVER_TIMEOUT_S if change.action is Action.REMOVE else COMMIT_WAIT_S
         with self._lock:
             if registration.change is change:
                 self._submit(registration)
-        # The timeout of an UNSUBSCRIBE closes its connection, so it must outlast any failover.
-        wait_s = FAILOVER_TIMEOUT_S if change.action is Action.REMOVE else COMMIT_WAIT_S
-        clock = self._node.clock
-        clock.wait_until(clock.now_s() + wait_s, change.done.wait)
-        # An UNSUBSCRIBE succeeds on a full disk, once this node has all earlier messages.
-        is_refused = change.done.is_set() and registration.change is change
-        has_caught_up = is_refused and change.action is Action.REMOVE and self._catch_up()
-        with self._lock:
-            if registration.change is change:
-                self._give_up(registration, change, has_caught_up=has_caught_up)
-        if change.error is not None:
-            raise change.error
+                due_s = self._deadlines_s[registration] = self._node.clock.now_s() + wait_s
+                self._timer.reschedule(min(self._timer.when_s, due_s))
 
-    def _catch_up(self) -> bool:
-        """Wait until this node has applied all that is committed. Return whether it has."""
-        try:
-            self._node.read_barrier(forward_to_leader=True)
-        except RaftError:
-            return False
-        return True
+    def _end_change(self, registration: _Registration) -> None:
+        """Take the client's change away, if it has one, and tell the client its outcome soon."""
+        change, registration.change = registration.change, None
+        if change is not None:
+            self._deadlines_s.pop(registration, None)
+            self._pending_bytes -= change.reserved_bytes
+            self._node.call_soon(partial(self._report, change))
+
+    def _report(self, change: _Change) -> None:
+        with self._lock:  # The caller of ``_end_change`` may still be carrying the change out.
+            error = change.error
+        change.on_done(error)
+
+    def _expire_changes(self) -> None:
+        now_s = self._node.clock.now_s()
+        with self._lock:
+            for registration in [r for r, due_s in self._deadlines_s.items() if due_s <= now_s]:
+                self._give_up(registration, registration.change, has_caught_up=False)
+            self._timer.reschedule(min(self._deadlines_s.values(), default=math.inf))
 
     def _submit(self, registration: _Registration) -> None:
         """Queue the commands that make the table agree with the client and its change."""
@@ -309,29 +330,52 @@ class Subscribers(ApplyObserver):
             commands.append(SubscriberCommand(action, *version, owner, is_resumable, subscriptions))
         self.proposals.submit(*commands)
 
-    def _wake_waiters(self, commands: Iterable[SubscriberCommand]) -> None:
-        """Make the clients of these commands give up at once."""
-        for registration in filter(None, (self._by_id.get(each.id) for each in commands)):
-            if (change := registration.change) is not None:
-                change.done.set()
+    def _on_full_disk(self, commands: Iterable[SubscriberCommand]) -> None:
+        """Give up on the changes of these commands at once.
+
+        An UNSUBSCRIBE succeeds nevertheless, once this node has all earlier messages.
+        """
+        for registration in filter(
+            None, map(self._by_id.get, {each.id: None for each in commands})
+        ):
+            if (change := registration.change) is None:
+                continue
+            give_up = partial(self._give_up_after, registration, change)
+            try:
+                if change.action is Action.REMOVE:
+                    self._node.read_later(give_up, forward_to_leader=True)
+                    continue
+            except RaftError:
+                pass
+            self._node.call_soon(partial(give_up, None))
+
+    def _give_up_after(
+        self, registration: _Registration, change: _Change, barrier: PendingRequest | None
+    ) -> None:
+        with self._lock:
+            has_caught_up = barrier is not None and barrier.error is None
+            self._give_up(registration, change, has_caught_up=has_caught_up)
 
     def _give_up(
-        self, registration: _Registration, change: _Change, *, has_caught_up: bool
+        self, registration: _Registration, change: _Change | None, *, has_caught_up: bool
     ) -> None:
         """End a change that a full disk has refused, or that was not committed in time.
 
         Unless this node has caught up, it may lack messages that were published before an
         UNSUBSCRIBE, so a confirmation would break rule 2.
         """
+        if change is None or registration.change is not change:
+            return
         if change.action is Action.REMOVE and not has_caught_up:
             self._close(registration, "it may have missed messages", lingers=True)
             return
-        client, registration.change = registration.client, None
+        client = registration.client
+        self._end_change(registration)
         if change.action is Action.REMOVE:
             # The client's count includes messages that a replay would now leave out.
             if client in self._resumable and not self._send_position_or_close(registration):
                 return
-            self.pubsub.execute(client, change.requests, change.matchers)
+            self.pubsub.execute(client, change.steps, change.matchers)
         else:
             error = self.proposals.last_error
             change.error = (
@@ -378,6 +422,7 @@ class Subscribers(ApplyObserver):
     def _unregister(self, registration: _Registration, *, lingers: bool) -> None:
         del self._by_client[registration.client], self._by_id[registration.id]
         self._resumable.pop(registration.client, None)
+        self._end_change(registration)
         lingers &= registration.is_resumable
         self.proposals.drop(registration.id, registration.attempt, lingers=lingers)
 
@@ -385,10 +430,9 @@ class Subscribers(ApplyObserver):
         """Disconnect a client that would miss messages. A resumable one may try another node."""
         self.pubsub.flush()
         registration.client.socket.disconnect(reason, on_purpose=False)
-        self._unregister(registration, lingers=lingers)
         if (change := registration.change) is not None:
-            registration.change, change.error = None, NoPrimaryError(reason)
-            change.done.set()
+            change.error = NoPrimaryError(reason)
+        self._unregister(registration, lingers=lingers)
 
     # ---- The thread that applies entries ----
 
@@ -461,22 +505,20 @@ class Subscribers(ApplyObserver):
     ) -> None:
         """Carry out a client's change, because its command is applied."""
         client, change = registration.client, registration.change
-        registration.is_in_table, registration.change = True, None
+        registration.is_in_table = True
+        self._end_change(registration)
         if change is not None and change.action is Action.TAKE:
             change.error = self._replay(client, change, row)
         position = b""
         if registration.is_resumable and (change is None or change.error is None):
             position = Position(registration.secret, index).encode_frame()
             self._resumable[client] = registration
-        if change is not None and change.requests:
-            self.pubsub.execute(client, change.requests, change.matchers, position)
+        if change is not None and change.steps:
+            self.pubsub.execute(client, change.steps, change.matchers, position)
         elif position:
             self.pubsub.push(client, position)
-        if change is None:
-            return
-        if not self.pubsub.is_subscribed(client):
+        if change is not None and not self.pubsub.is_subscribed(client):
             self._unregister(registration, lingers=True)
-        change.done.set()
 
     def _replay(
         self, client: Subscriber, change: _Change, row: SubscriberRow | None

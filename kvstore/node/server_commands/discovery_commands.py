@@ -15,7 +15,7 @@ let it bypass the proxy.
 
 The replies match Redis 7.0. Pure functions build them from a ``NodeStatus``, which the handlers at
 the end of the module have rewritten to show the master as the leader. While no primary is known,
-``kvstore/node/execution/retrying_runner.py`` makes the request wait.
+``kvstore/node/execution/runner.py`` makes the request wait.
 """
 
 import logging

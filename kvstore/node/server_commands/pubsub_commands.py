@@ -1,8 +1,7 @@
-"""Pub/sub commands: the SUBSCRIBE and UNSUBSCRIBE variants, PUBLISH and PUBSUB.
+"""Pub/sub commands: PUBSUB, and those with which a subscriber moves to another node.
 
-The handlers follow the conventions of ``kvstore/node/server_commands/server_commands.py``. Subscribing commands
-reply with one push per channel, and return None. ``kvstore/node/feeds/subscribers.py`` tracks the
-subscriptions.
+The handlers follow the conventions of ``kvstore/node/server_commands/server_commands.py``. SUBSCRIBE
+and its kin need none, because they are requests (``kvstore/node/execution/subscriptions.py``).
 """
 
 from collections.abc import Sequence
@@ -46,24 +45,6 @@ class Caller(Protocol):
 def parse_subscription_request(argv: Argv) -> SubscriptionRequest:
     name = command_name(argv[0])
     return SubscriptionRequest("UNSUBSCRIBE" not in name, SUBSCRIPTION_KINDS[name], argv[1:])
-
-
-def change_subscriptions(client: Client, *commands: Argv) -> Reply:
-    """Execute consecutive SUBSCRIBEs and UNSUBSCRIBEs of any kind, with one commit at most."""
-    service, requests = client.service, [*map(parse_subscription_request, commands)]
-    subscribers = service.feeds.subscribers
-    # A witness has no data, and serves only Sentinel's clients.
-    needs_log = not service.settings.witness and subscribers.needs_log(client, requests)
-    if needs_log:
-        _catch_up_with_level(service)
-    check = partial(service.access.check_subscriptions, client)
-    subscribers.execute(client, requests, check, needs_log=needs_log)
-    service.commit_waiters.renew()
-    return None
-
-
-for _name in SUBSCRIPTION_KINDS:
-    handles(_name)(change_subscriptions)
 
 
 def _catch_up_with_level(service: Service) -> None:

@@ -4,7 +4,7 @@ These conventions hold for all handlers in this package. A handler takes the cli
 and returns the reply or raises a KVError. It normally runs on the client's own thread, and may
 block. If its command has the flag ``on_loop``, it runs on the event loop and must not block. If it
 raises NoLeaderError, it is called again once there is a primary
-(``kvstore/node/execution/retrying_runner.py``).
+(``kvstore/node/execution/runner.py``).
 
 ``@handles`` names the command or subcommand of a handler. The command's usage, flags and help text
 are in ``kvstore/store/commands/server_command_specs.py``.

@@ -108,6 +108,15 @@ class ConnectedClient(AclClient, RedirectTarget, IndexedClient, Subscriber, Prot
     def blocked(self) -> BlockedClient | None: ...
 
 
+class RequestBatch(Protocol):
+    """What a client's thread needs of ``kvstore/node/execution/batch.py``."""
+
+    @property
+    def submit(self) -> Callable[..., None]: ...
+    @property
+    def cancel_reservation(self) -> Callable[..., None]: ...
+
+
 class CronTask(Protocol):
     """A subsystem whose ``cron`` has to run only while its ``needs_cron`` is true."""
 
@@ -128,6 +137,7 @@ class Service:
     http_clients_count = 0  # How many of ``clients`` use --http-port.
     # The earliest Unix time for a point-in-time restore; None if there is none.
     restorable_since_ms: int | None = None
+    batch: RequestBatch  # ``ClientReader`` sets it, before any client is served.
 
     def __init__(self, settings: Settings, node: RaftNode, machine: StoreMachine) -> None:
         self.settings, self.node, self.machine, self.clock = settings, node, machine, node.clock

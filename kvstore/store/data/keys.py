@@ -89,7 +89,7 @@ def dbsize(keys: Keyspace) -> Reply:
     return len(keys)
 
 
-@commands.read("SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]", "2.8.0 brief")
+@commands.read("SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]", "2.8.0 brief pages")
 def scan(keys: Keyspace, argv: Argv) -> Reply:
     """Returns the next cursor, and some keys. Begin with cursor 0, and repeat until it is 0 again.
 

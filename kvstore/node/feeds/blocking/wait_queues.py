@@ -164,6 +164,11 @@ class PipelineSplitter[W]:
         # that declares no keys. Blocked clients must then be served before its next command.
         self._may_feed_all = False
 
+    @property
+    def may_have_fed(self) -> bool:
+        """Whether the commands so far may have pushed an element for a blocked client."""
+        return self._may_feed_all or bool(self._fed_keys)
+
     def must_split_before(self, argv: Argv) -> bool:
         """Whether to interrupt a pipeline before ``argv``, to serve blocked clients first.
 

@@ -128,7 +128,9 @@ def hrandfield(keys: Keyspace, key: bytes, parsed: tuple[int | None, bool]) -> R
 
 
 @commands.read(
-    "HSCAN key cursor [MATCH pattern|COUNT count|NOVALUES ...]", "2.8.0 brief", check=check_cursor
+    "HSCAN key cursor [MATCH pattern|COUNT count|NOVALUES ...]",
+    "2.8.0 brief pages",
+    check=check_cursor,
 )
 def hscan(keys: Keyspace, argv: Argv) -> Reply:
     """Returns the next cursor, and some fields with their values.

@@ -96,7 +96,9 @@ def smismember(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     return [0 if value is None else 1 for value in _open_set(keys, key).values_of(names)]
 
 
-@commands.read("SSCAN key cursor [MATCH pattern] [COUNT count]", "2.8.0 brief", check=check_cursor)
+@commands.read(
+    "SSCAN key cursor [MATCH pattern] [COUNT count]", "2.8.0 brief pages", check=check_cursor
+)
 def sscan(keys: Keyspace, argv: Argv) -> Reply:
     """Returns the next cursor, and some members.
 

@@ -117,7 +117,9 @@ def zrandmember(keys: Keyspace, key: bytes, parsed: tuple[int | None, bool]) -> 
     return names if count is not None else names[0] if names else None
 
 
-@commands.read("ZSCAN key cursor [MATCH pattern] [COUNT count]", "2.8.0 brief", check=check_cursor)
+@commands.read(
+    "ZSCAN key cursor [MATCH pattern] [COUNT count]", "2.8.0 brief pages", check=check_cursor
+)
 def zscan(keys: Keyspace, argv: Argv) -> Reply:
     """Returns the next cursor, and some members with their scores.
 

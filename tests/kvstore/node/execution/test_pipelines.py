@@ -18,15 +18,15 @@ from hypothesis import strategies as st
 
 from kvstore.node.access.users import default_user
 from kvstore.node.client_state.client import Client
-from kvstore.node.connections.batch import Batch
 from kvstore.node.connections.connection import ClientConnection
 from kvstore.node.connections.connection_states import ConnectionState
 from kvstore.node.connections.listener import TCPServer
 from kvstore.node.execution.admission import Shortcut
+from kvstore.node.execution.batch import Batch
 from kvstore.node.execution.executor import Executor
 from kvstore.node.execution.request import Request
-from kvstore.node.execution.retrying_runner import PRIMARY_WAIT_S
 from kvstore.node.execution.routing import choose_route
+from kvstore.node.execution.runner import PRIMARY_WAIT_S
 from kvstore.node.feeds.pubsub import SubscriptionRequest
 from kvstore.node.service.service import Service
 from kvstore.protocol.replies import join_encoded
@@ -382,7 +382,7 @@ def test_commands_that_need_no_primary_are_still_answered_after_a_refused_write(
 ) -> None:
     """A refused QUIT would leave ``nc`` waiting for ever, and a skipped SELECT the wrong database."""
     monkeypatch.setattr(node, "propose_later", Mock(side_effect=NoLeaderError))
-    monkeypatch.setattr("kvstore.node.execution.retrying_runner.PRIMARY_WAIT_S", -1.0)
+    monkeypatch.setattr("kvstore.node.execution.runner.PRIMARY_WAIT_S", -1.0)
     lines = ["SET a 1", "PING", "STATUS", "SELECT 3", "MULTI", "DISCARD", "CLUSTER", "HELP", "QUIT"]
     with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as client:
         sent = (

@@ -213,7 +213,7 @@ def test_in_flight_write_is_not_executed_if_its_user_is_deleted(ann, server, nod
 
 
 def test_write_is_refused_if_permissions_keep_changing_during_retries(ann, node, monkeypatch):
-    monkeypatch.setattr("kvstore.node.execution.retrying_runner.STALE_ADMISSION_RETRY_S", 0.0)
+    monkeypatch.setattr("kvstore.node.execution.runner.STALE_ADMISSION_RETRY_S", 0.0)
     monkeypatch.setattr(node.store, "is_admission_stale", lambda _: True)
     ann.send_lines("INCR k")
 

@@ -1,17 +1,12 @@
-"""The retry policy, and the runner that applies it on a thread that may block.
+"""``RequestRunner``: what a client's thread does around a request, and may have to block for.
 
-Rule 1: an error says "not done" only if the write was never proposed to Raft.
+It waits for the request's turn and for the end of a CLIENT PAUSE. Then it submits the request to
+the event loop (``batch.py``), which makes all attempts, and sleeps until that is done.
 
-Rule 2: while no primary is known, a request is held briefly instead of refused. So a client sees a
-short failover as a pause.
-
-Rule 3: the event loop never waits to retry. It hands the request to its client's thread.
-
-Rule 4: the store refuses a request if the ACL has changed, or CLIENT PAUSE has begun, since the
-request was authorized. The request is then authorized again and retried, a limited number of times.
+The store refuses a request if the ACL has changed, or CLIENT PAUSE has begun, since the request was
+admitted. The runner then admits and submits it again, a limited number of times.
 """
 
-import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -25,23 +20,22 @@ from kvstore.errors import (
     NotYetKnownError,
     StaleAdmissionError,
     TooLargeError,
-    from_raft,
 )
 from kvstore.node.client_state.client import Client
 from kvstore.node.client_state.client_states import OPEN
 from kvstore.node.execution import admission, request_stats
-from kvstore.node.execution.engine import ThreadAttempt, track_reads
-from kvstore.node.execution.reads import ReadAgainError
-from kvstore.node.execution.request import Request
-from kvstore.node.execution.request_cost import is_short
+from kvstore.node.execution.engine import clock_entry_for, track_reads
+from kvstore.node.execution.request import PopAck, Request
+from kvstore.node.execution.request_cost import is_short, measure_size
+from kvstore.node.execution.retries import RETRY_S, RetryPolicy
 from kvstore.node.execution.timed_out_clients import refuse_if_abandoned
 from kvstore.node.persistence.state_machine import STALE_ATTEMPTS_MAX
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import without_traceback
 from kvstore.store.commands import registry
-from raft.core.errors import AskAgainError, NoLeaderError, NotLeaderError, RaftError
+from raft.core.errors import AskAgainError, RaftError
+from raft.core.limits import STEP_ITEM_BYTES_MAX
 
-PRIMARY_WAIT_S: Final = 1.5
 STALE_ADMISSION_RETRY_S: Final = 0.02
 # The store refuses a request if the ACL has changed since the request was checked, and the request
 # is then retried. After this many ACL changes it fails for good, because every retry can add the
@@ -54,55 +48,49 @@ PAUSE_POLL_S: Final = 5.0  # How often to check that a paused client is still co
 BLOCKING_ARGS_MAX: Final = 10_000
 
 
-def final_error(request: Request, waited_s: float) -> KVError | None:
-    """Return the error for a request whose attempt on the event loop has failed.
+class _Waiter:
+    """The thread that has submitted a request. It runs the slow steps that the loop hands to it."""
 
-    Returns None if the client's thread should retry the request instead.
-    """
-    failure = request.failure
-    error = from_raft(failure) if isinstance(failure, RaftError) else failure
-    if error is None or isinstance(error, StaleAdmissionError | ReadAgainError):
-        return None
-    if request.kind == "read":
-        return None if waited_s < PRIMARY_WAIT_S else error
-    return error if request.kind == "script" and not error.definite else None
+    def __init__(self) -> None:
+        self.steps: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+
+    def send_results(self, request: Request) -> None:
+        self.steps.put(None)
+
+    def run_until_done(self) -> None:
+        while (step := self.steps.get()) is not None:
+            step()
 
 
 class RequestRunner:
-    """Runs one client's requests against the replicated store, waiting and retrying as needed."""
+    """Runs one client's requests from a thread that may block."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
         self._service = client.service
         self._node = client.service.node
         self._machine = client.service.machine
-        # The time at which the current pipeline stops waiting for a primary. None until it has to
-        # wait.
-        self._held_until_s: float | None = None
-        # Once a command has timed out, this holds its error. The rest of the pipeline then fails
-        # with the same error.
-        self._refusal: KVError | None = None
+        self._policy = RetryPolicy(client)  # It lasts for one pipeline.
         # True if the event loop has executed the start of a pipeline, and this runner gets the
         # rest.
         self._is_mid_pipeline = False
 
     def reset_pipeline_timeout(self) -> None:
-        """Start a new pipeline: reset the time limit for finding a primary, and ``_refusal``.
+        """Start a new pipeline, with a new time limit for finding a primary.
 
-        ``_refusal`` is the error of a command that gave up, which the rest of its pipeline gets
-        too. On a closing connection, that error is not reset. All remaining commands then fail, so
-        that none executes ahead of the refused one.
+        On a closing connection, a refusal stays. All remaining commands then fail, so that none
+        executes ahead of the refused one.
         """
         if self._is_mid_pipeline:
             self._is_mid_pipeline = False
-        elif self._refusal is None or self._client.state is OPEN:
-            self._held_until_s = self._refusal = None
+        elif self._policy.refusal is None or self._client.state is OPEN:
+            self._policy.reset()
 
     def refuse_rest_of_pipeline(self, error: KVError) -> None:
         """Make the rest of the current pipeline fail with the error that an earlier command of it
         got.
         """
-        self._refusal, self._is_mid_pipeline = error, True
+        self._policy.refusal, self._is_mid_pipeline = error, True
 
     @contextmanager
     def turn(self, request: Request) -> Iterator[None]:
@@ -116,6 +104,7 @@ class RequestRunner:
             granted: SimpleQueue[None] = SimpleQueue()
             start = partial(granted.put, None)
             if not queue.try_take(client.flow, request.cost_s, start, is_on_thread=True):
+                self._service.batch.cancel_reservation(client)
                 granted.get()
                 refuse_if_abandoned(request)
         try:
@@ -124,39 +113,47 @@ class RequestRunner:
             queue.end_turn(client.flow)
 
     def execute(self, request: Request) -> None:
-        """Execute a request for the store, and set its results or its error."""
-        began_s = self._service.clock.now_s()
+        """Have the event loop execute a request, and return once it has its results or its error."""
+        client, began_s = self._client, self._service.clock.now_s()
         if request.kind != "wait":
             track_reads(request)
-        is_async = self._service.settings.replication == "async"
-        request.ack_before_apply = is_async and request.can_ack_before_apply()
-        error, attempt = request.error or self._prepare(request), partial(self._attempt, request)
         stale_revisions: list[int] = []  # The ACL revision of each attempt that was refused.
-        while error is None:
-            error = self.run_with_retry(attempt, needs_primary=not request.is_local)
-            if isinstance(error, StaleAdmissionError):
-                request.has_expired_key = False
-                stale_revisions.append(request.acl_revision)
-                error = (
-                    self._admit_again(request)
-                    or self._give_up(error, stale_revisions)
-                    or self._prepare(request)
-                )
-            elif isinstance(error, ReadAgainError):
-                error = None
-            else:
-                break
-        # ``has_expired_key`` means that the first command read a key that seemed expired, and had
-        # to be retried to confirm the expiry through the log. If that retry has failed, only the
-        # first command gets the error. The later commands can still run.
-        if error is not None and request.has_expired_key:
-            request.set_results([(error, 0)])
-        elif error is not None:
-            request.error = error
-        if request.error is None:
-            last_index = self._client.writes.last_index
-            if request.client.is_recorded:
-                request_stats.record_completion(self._service, [request], began_s, last_index)
+        request.runs_alone |= self._must_run_alone(request)
+        request.error = request.error or self._prepare(request)
+        while request.error is None and self._submit(request):
+            # Only an entry of its own names the client's user, and so ignores changes to others.
+            request.runs_alone, request.is_stale, request.has_expired_key = True, False, False
+            stale_revisions.append(request.acl_revision)
+            request.error = (
+                self._admit_again(request)
+                or self._give_up(StaleAdmissionError(), stale_revisions)
+                or self._prepare(request)
+            )
+        if request.error is None and client.is_recorded and request.kind != "subscribe":
+            last_index = client.writes.last_index
+            request_stats.record_completion(self._service, [request], began_s, last_index)
+
+    def _submit(self, request: Request) -> bool:
+        """Wait while the event loop executes a request. Return whether its admission was stale."""
+        waiter = request.reply_target = _Waiter()
+        request.run_on_thread, request.retry_policy = waiter.steps.put, self._policy
+        self._service.batch.submit(request)
+        waiter.run_until_done()
+        return request.is_stale
+
+    def _must_run_alone(self, request: Request) -> bool:
+        """Whether a request can't share an attempt with those of other clients."""
+        client = self._client
+        if request.kind not in ("write", "script"):
+            return True
+        return (
+            measure_size(request) > STEP_ITEM_BYTES_MAX
+            # NOLOOP recognizes the client's own writes by their log entries.
+            or (client.cache is not None and client.cache.mode.no_loop)
+            or type(request) is PopAck
+            or not client.is_served_by_any_node  # The attempt must check this node's role.
+            or bool(clock_entry_for(request))
+        )
 
     def _prepare(self, request: Request) -> KVError | None:
         """Make the last checks before a request runs, and decide whether it is a stale read.
@@ -173,48 +170,8 @@ class RequestRunner:
             request.is_local = self._client.allows_stale_reads and not self._node.is_leader
             if request.is_local and (reason := self._node.halt_reason):
                 return NoPrimaryError(reason)
-        return None
-
-    def _attempt(self, request: Request) -> None:
-        """Make one attempt at the request, and raise its failure if it has one.
-
-        The failure's traceback will refer to this call's frame. So the failure must not stay
-        reachable from a local variable, or the two would form a reference cycle.
-        """
-        self._run_steps(request)
-        if request.failure is not None:
-            try:
-                raise request.failure
-            finally:
-                request.failure = None
-
-    def _run_steps(self, request: Request) -> None:
-        """Make one attempt at the request, and block until it ends. Its callbacks run on this
-        thread.
-        """
-        client, blocked_clients = self._client, self._service.blocked_clients
-        steps: SimpleQueue[Callable[[], None]] = SimpleQueue()
-        done: list[object] = []
-
-        def run(step: Callable[..., None], *args: object) -> None:
-            steps.put(partial(step, *args))
-
-        kind = request.kind
-        attempt = ThreadAttempt([request], lambda *outcome: done.append(outcome), run)
-        if kind == "wait" and not (client.is_served_by_any_node or request.is_local):
-            self._node.check_leading()
-        if kind == "read" and not request.is_local:
-            start = partial(run, attempt.start)
-            blocked_clients.call_after_pops(request.commands_with_databases(), start)
-        else:
-            attempt.start()
-        if kind == "wait" and (blocked := client.blocked):
-            client.socket.watch_disconnect(partial(blocked_clients.unblock, blocked))
-        while not done:
-            step = steps.get()
-            if kind == "wait":
-                client.socket.unwatch_disconnect()
-            step()
+        is_exempt = request.is_local or request.kind == "subscribe"
+        return None if is_exempt else self._policy.find_refusal()
 
     # ---- Pauses, and permissions that change while a request is in flight ----
 
@@ -257,7 +214,7 @@ class RequestRunner:
         """
         if len(stale_revisions) < STALE_ATTEMPTS_MAX and len({*stale_revisions}) < USER_CHANGES_MAX:
             return None
-        self._refusal = error
+        self._policy.refusal = error
         return error
 
     def wait_out_pause(self, *, writes: bool) -> KVError | None:
@@ -266,6 +223,7 @@ class RequestRunner:
         if not pause.wait_if_paused(writes=writes, wait_s=0.0):
             return None
         self._service.fair_queue.end_turn(client.flow)
+        self._service.batch.cancel_reservation(client)
         client.transition("pause")
         client.update_blocked_index()
         is_ending = False
@@ -288,79 +246,45 @@ class RequestRunner:
             return NoPrimaryError("the connection has ended during a pause")
         return None
 
-    # ---- Retries ----
+    # ---- Handlers that block ----
 
     def run_with_retry(
         self, attempt: Callable[[], object], *, needs_primary: bool = True
     ) -> KVError | None:
-        """Call ``attempt``, and retry for up to PRIMARY_WAIT_S while there is no primary.
+        """Call ``attempt``, and again for as long as ``RetryPolicy`` allows.
 
         Returns None on success, and otherwise the error.
 
-        The timeout covers a whole pipeline, so a thousand requests wait only once. Once a request
-        has timed out, the rest of the pipeline fails too, even if a primary has appeared. That
-        keeps a client's commands in order.
-
-        ``needs_primary=False`` exempts a command from that failure. SELECT needs this: if it
-        failed, later writes would go to the wrong database.
+        ``needs_primary=False`` exempts a command from the refusal of an earlier one in its
+        pipeline. SELECT needs this: if it failed, later writes would go to the wrong database.
         """
-        while True:
-            has_waited = (self._held_until_s or math.inf) < self._service.clock.now_s()
-            if has_waited and needs_primary and not self._node.has_leader:
-                # This pipeline has already waited its full time for a primary. Don't call
-                # ``attempt``, which could wait that long again.
-                self._refusal = NoPrimaryError()
-            if needs_primary and self._refusal is not None:
-                return self._refusal
+        policy, clock = self._policy, self._service.clock
+        while not (needs_primary and policy.find_refusal()):
+            began_s = clock.now_s()
             try:
                 attempt()
-            except (NoLeaderError, NotLeaderError) as error:
-                if self._is_final_error(error):
-                    refusal = from_raft(error)
-                    self._refusal = refusal if self._client.state is not OPEN else None
-                    return refusal
-                if not self._wait_for_primary(error):
-                    self._refusal = from_raft(error)
-                    return self._refusal
             except RaftError as error:
-                return from_raft(error)
+                if refusal := policy.judge(error, began_s):
+                    return refusal
+                self._client.require_thread()
+                if not (isinstance(error, AskAgainError) or self._wait_for_primary()):
+                    return policy.give_up(error)
             except KVError as error:
                 return without_traceback(error)
             else:
                 return None
+        return policy.refusal
 
-    def _wait_for_primary(self, error: RaftError) -> bool:
-        """Wait for a primary, up to PRIMARY_WAIT_S per pipeline. Return whether to retry."""
-        self._client.require_thread()
-        if isinstance(error, AskAgainError):
-            # AskAgainError means that nothing was executed, and that a retry needs no wait. Usually
-            # Raft has held the request until a primary appeared.
-            return True
-        if self._node.stall_reason:
-            # There is a primary, but this node can't keep up with it. The client should use another
-            # node.
-            return False
-        if self._held_until_s is None:
-            self._held_until_s = self._service.clock.now_s() + PRIMARY_WAIT_S
-        left_s = self._held_until_s - self._service.clock.now_s()
-        if left_s <= 0:
-            return False
+    def _wait_for_primary(self) -> bool:
+        """Wait for a primary, within the pipeline's time limit. Return whether to retry."""
+        left_s = self._policy.held_until_s - self._service.clock.now_s()
         if self._node.wait_for_leader(left_s) is None:
             # This node may be a new primary that is still waiting for the old primary's lease to
             # end. Some commands can run during that wait, so retry.
             has_leases = self._service.settings.read_mode == "lease"
             return has_leases and self._node.is_leader and not self._node.internal.is_stopping
-        time.sleep(min(0.01, left_s))
+        time.sleep(RETRY_S)
         return True
-
-    def _is_final_error(self, error: RaftError) -> bool:
-        """Whether retrying on this node is useless for this client."""
-        client = self._client
-        if client.is_served_by_any_node:
-            # Give up if the client has disconnected, because it may have resent the command to
-            # another node by now.
-            return client.socket.has_peer_closed() or self._node.internal.is_stopping
-        return isinstance(error, NotLeaderError)
 
     def cluster_level_error(self, needed: int) -> KVError | None:
         """Return an error unless all members support the feature level ``needed``.
