@@ -396,10 +396,12 @@ class Batch:
 
     def _retry_after_raft_error(self, flight: _Flight, request: Request, error: RaftError) -> None:
         policy = request.retry_policy = request.retry_policy or RetryPolicy(request.client)
+        # After the first failure, the primary that is known may be a new one.
+        is_due = policy.held_until_s == math.inf and self._service.node.has_leader
         # The next attempt checks this node's role, if only the primary may serve the client.
         request.runs_alone |= not request.client.is_served_by_any_node
         refusal = policy.judge(error, flight.began_s)
-        if refusal is None and isinstance(error, AskAgainError):
+        if refusal is None and (is_due or isinstance(error, AskAgainError)):
             self._enqueue(request)
         elif refusal is None:
             self._retries.hold(policy.held_until_s, partial(self._end_hold, request, policy, error))

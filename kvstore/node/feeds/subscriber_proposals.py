@@ -104,12 +104,12 @@ class SubscriberProposals:
         self._node.call_soon(self._propose_scheduled)
 
     def _propose_scheduled(self) -> None:
-        self._is_scheduled = False
-        if not self._in_flight_count:
+        if self._is_scheduled:
             self.propose_unsent()
 
     def propose_unsent(self) -> None:
         """Propose the first commands that are not in flight, ahead of any later write."""
+        self._is_scheduled = False
         if not self._unsent or self._defer_if_closed(self.propose_unsent):
             return
         with self._lock:

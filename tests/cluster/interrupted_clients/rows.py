@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Final
 from unittest.mock import patch
 
 from kvstore.errors import KVError
-from kvstore.node.execution import runner
+from kvstore.node.execution import retries
 from raft.core.messages import HashReport
 from tests.cluster.interrupted_clients.stage import Proxy
 from tests.support.in_process.local_cluster import Client, LocalCluster, Node
@@ -568,7 +568,7 @@ class HashCheckHalt(Row):
         self.cluster.lost_messages = (HashReport,)
 
     def check(self) -> None:
-        with patch.object(runner, "PRIMARY_WAIT_S", 0.0):  # Fail without waiting.
+        with patch.object(retries, "PRIMARY_WAIT_S", 0.0):  # Fail without waiting.
             reply = self.node.ask("GET", self.name)
         assert reply == b"right" or isinstance(reply, KVError)
         for node in self.cluster.serving:

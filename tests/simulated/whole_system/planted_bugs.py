@@ -56,7 +56,7 @@ PLANTED_BUGS = (
         "batch-misses-its-wake-up",
         "writes behind a batch wait for their timer, although that batch is done",
         "kvstore/node/execution/batch.py",
-        "        if self._writes.requests or self._early_ack_writes.requests:\n            self.step.schedule()\n",
+        "                if queue.requests:\n                    self.step.schedule()\n",
         "",
     ),
     Mutant(

@@ -334,6 +334,8 @@ def test_subscriber_whose_permission_is_revoked_during_subscribe_is_disconnected
 
     client = ann_on(server)
     monkeypatch.setattr(server.service.feeds.pubsub, "prepare", change_user)
+    # ``change_user`` waits for the event loop, so it must run on the client's thread.
+    monkeypatch.setattr("kvstore.node.execution.routing._take_subscriptions", lambda _: None)
     client.send_lines("SUBSCRIBE news")
     assert client.file.read() == b""
 

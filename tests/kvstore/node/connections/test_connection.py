@@ -8,7 +8,7 @@ import socket
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -95,7 +95,7 @@ def test_read_is_answered_while_a_write_waits_for_the_disk(
     with connect(server) as writer, connect(server) as reader:
         writer.sendall(b"SET a 1\n")
         assert node.hangs.wait(WAIT_TIMEOUT_S)
-        reader.sendall(b"GET a\n")
+        reader.sendall(b"GET b\n")
 
         assert b"NOT_FOUND" in reader.recv(1000)
 
@@ -112,6 +112,7 @@ def test_redis_client_gets_a_loading_error_while_the_node_is_catching_up(
     node.has_caught_up = False
     error = NotLeaderError(Member("m", "node2", "h", 1, 2, True))
     monkeypatch.setattr(node, "read_later", Mock(side_effect=error))
+    monkeypatch.setattr("kvstore.node.execution.retries.PRIMARY_WAIT_S", 0.0)
     with connect(server) as client:
         client.sendall(b"*2\r\n$4\r\nKEYS\r\n$1\r\na\r\n")
         answer = client.recv(1000)
@@ -161,14 +162,12 @@ class ElectedNode(PromptNode):
         super().assemble(disk, machine, listener)
         self.cluster_clock = ClusterClock("a" * 16, 0, 0, steady=lambda: 0, wall=lambda: HOUR_MS)
 
-    def propose_later(self, commands: Sequence[bytes], on_done: Any, **options: Any) -> None:
-        if not self.cluster_clock.is_synchronized:
-            raise NoLeaderError
-        super().propose_later(commands, on_done)
-
-    def wait_for_leader(self, timeout_s: float) -> Member:
-        self.cluster_clock.on_report(ClockReport("b" * 16, "a" * 16, 1, 5, 5, is_synchronized=True))
-        return Member("a" * 16, "node1", "127.0.0.1", 1, 1, voter=True)
+    def stamp_ms(self) -> int:
+        try:
+            return super().stamp_ms()
+        finally:
+            report = ClockReport("b" * 16, "a" * 16, 1, 5, 5, is_synchronized=True)
+            self.cluster_clock.on_report(report)
 
 
 def test_write_delayed_by_an_election_gets_its_timestamp_from_the_cluster_clock(

@@ -15,6 +15,7 @@ from kvstore.node.connections.client_threads import IDLE_S_MAX, ClientThread, Cl
 from kvstore.node.connections.connection import ClientConnection
 from kvstore.node.connections.connection_states import ConnectionState
 from kvstore.node.connections.listener import TCPServer
+from kvstore.node.execution.retries import PRIMARY_WAIT_S
 from kvstore.node.overload.thread_starter import ThreadStarter
 from kvstore.node.service.proposals import CATCH_UP_TIMEOUT_S
 from kvstore.protocol.resp import ReplyParser, encode_request
@@ -257,12 +258,13 @@ def test_later_writes_in_a_pipeline_are_refused_once_a_write_finds_no_primary(
         monkeypatch.setattr(node, "propose_later", propose_later)
         pending = PendingRequest(1, 0.0, on_done)
         pending.error = error
+        node.clock.skip(PRIMARY_WAIT_S)
         pending.finish()
 
     monkeypatch.setattr(node, "propose_later", time_out)
-    first, selected, second = ask(sock, "SET a 1", "SELECT 0", "SET b 2")
+    first, local, second = ask(sock, "SET a 1", "READWRITE", "SET b 2")
 
-    assert (selected, second) == ("OK", first)
+    assert (local, second) == ("OK", first)
     assert ask(sock, "EXISTS a b", "SELECT 0", "SET b 2") == [0, "OK", "OK"]
 
 
@@ -309,7 +311,8 @@ def test_transaction_runs_exactly_once_when_the_node_retries_it(
     node.refusals = 1
 
     assert ask(sock, "EXEC", "GET n") == [[1], b"1"]
-    assert len(wakeups) == 1
+    assert not node.refusals
+    assert not wakeups
 
 
 LARGE = READ_MAX + 1
@@ -472,9 +475,9 @@ def test_idle_timeout_does_not_close_a_client_in_the_middle_of_a_request(
 def test_earlier_refused_write_does_not_abort_a_later_transaction(
     sock: socket.socket, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.refusals = 2  # Refuse the event loop's attempt and the retry by the client's thread.
+    node.refusals = 1
     with monkeypatch.context() as patch:
-        patch.setattr(node, "wait_for_leader", lambda _: None)
+        patch.setattr("kvstore.node.execution.retries.PRIMARY_WAIT_S", 0.0)
         refusal, *queued = ask(sock, "SET a 1", "UNWATCH", "MULTI", "INCR n", "PUBLISH c m")
 
     assert refusal != "OK"

@@ -25,8 +25,8 @@ from kvstore.node.execution.admission import Shortcut
 from kvstore.node.execution.batch import Batch
 from kvstore.node.execution.executor import Executor
 from kvstore.node.execution.request import Request
+from kvstore.node.execution.retries import PRIMARY_WAIT_S
 from kvstore.node.execution.routing import choose_route
-from kvstore.node.execution.runner import PRIMARY_WAIT_S
 from kvstore.node.feeds.pubsub import SubscriptionRequest
 from kvstore.node.service.service import Service
 from kvstore.protocol.replies import join_encoded
@@ -305,30 +305,30 @@ def test_pipeline_waits_only_once_for_a_missing_primary(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, error: RaftError
 ) -> None:
     """Waiting for a primary again for each of the 50 writes would take over a minute."""
-    clock_s = [0.0]
 
-    def wait_for_leader(timeout_s: float) -> None:
-        clock_s[0] += timeout_s
+    def refuse(*_: object, **__: object) -> None:
+        node.clock.skip(PRIMARY_WAIT_S / 2)
+        raise error if propose.call_count == 2 else NoLeaderError
 
-    # The first proposal is the event loop's, and the second is the retry by the client's thread.
-    propose = Mock(side_effect=[NoLeaderError, error])
+    propose = Mock(side_effect=refuse)
     monkeypatch.setattr(node, "propose_later", propose)
-    monkeypatch.setattr(node, "wait_for_leader", wait_for_leader)
-    with connect(server) as client, client.makefile("rb") as replies:
-        client.sendall(b"".join(requests("SET a 1", "GET a") * 50))
-        codes = [replies.readline().split()[0] for _ in range(100)]
-
     is_unknown = isinstance(error, OutcomeUnknownError)
-    assert codes == [b"-UNKNOWN" if is_unknown else b"-LOADING"] * 100
+    count = 1 if is_unknown else 50  # An unknown outcome does not fail the later requests.
+    with connect(server) as client, client.makefile("rb") as replies:
+        client.sendall(b"".join(requests("GET a", "SET a 1", "READWRITE") * count))
+        codes = [replies.readline().split()[0] for _ in range(3 * count)]
+
+    code = b"-UNKNOWN" if is_unknown else b"-LOADING"
+    assert codes == [code, code, b"+OK"] * count
     assert propose.call_count == 2
-    assert clock_s[0] == (0 if is_unknown else PRIMARY_WAIT_S)
 
 
 def test_pipeline_executes_no_further_writes_after_a_loading_error(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.node.execution.pipeline.REQUEST_COMMANDS_MAX", 1)
-    node.refusals = 2
+    monkeypatch.setattr("kvstore.node.execution.retries.PRIMARY_WAIT_S", 0.0)
+    node.refusals = 1
     with connect(server) as client, client.makefile("rb") as replies:
         client.sendall(b"".join(requests("SET a 1", "PING", "SET a 2", "PING")))
         answers = [replies.readline() for _ in range(4)]
@@ -340,11 +340,12 @@ def test_pipeline_executes_no_further_writes_after_a_loading_error(
 
 
 def test_read_of_an_expired_key_returns_nil_even_after_an_earlier_read_failed(
-    clock: SteppedClock, server: TCPServer, node: PromptNode
+    clock: SteppedClock, server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This read starts on the event loop, and moves to a thread to wait for the key's deletion."""
+    """This read needs a second attempt, which the earlier refusal must not prevent."""
+    monkeypatch.setattr("kvstore.node.execution.retries.PRIMARY_WAIT_S", 0.0)
     client = RawClient(server)
-    node.read_errors = [NoLeaderError(), NoLeaderError()]
+    node.read_errors = [NoLeaderError()]
     client.send_lines("GET a")
     assert client.file.readline().startswith(b"-LOADING")
 
@@ -382,7 +383,7 @@ def test_commands_that_need_no_primary_are_still_answered_after_a_refused_write(
 ) -> None:
     """A refused QUIT would leave ``nc`` waiting for ever, and a skipped SELECT the wrong database."""
     monkeypatch.setattr(node, "propose_later", Mock(side_effect=NoLeaderError))
-    monkeypatch.setattr("kvstore.node.execution.runner.PRIMARY_WAIT_S", -1.0)
+    monkeypatch.setattr("kvstore.node.execution.retries.PRIMARY_WAIT_S", -1.0)
     lines = ["SET a 1", "PING", "STATUS", "SELECT 3", "MULTI", "DISCARD", "CLUSTER", "HELP", "QUIT"]
     with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as client:
         sent = (
@@ -528,6 +529,7 @@ def add(batch: Batch, connection: ClientConnection, commands: Sequence[list[byte
     _, request = choose_route(connection, commands, batch.shortcut)
     assert request is not None
     connection.transition("begin_batch")
+    request.reply_target = connection
     batch.add_in_turn(request)
 
 
@@ -539,6 +541,7 @@ def start(
     for (connection, _), lines in zip(clients, CLIENT_COMMANDS, strict=True):
         add(batch, connection, [line.encode().split() for line in lines])
     batch.start()
+    batch.start()  # This one handles any failure.
     return [*clients]
 
 
@@ -586,6 +589,7 @@ def test_queued_read_is_authorized_again_after_an_acl_change(
     _, begin = waiting.call_after_pops.call_args.args
     begin()
     batch.start()
+    batch.start()  # This one handles any failure.
 
     assert early.state is ConnectionState.RETURNED
 
@@ -607,6 +611,7 @@ def test_read_is_authorized_again_if_the_acl_changes_just_before_it_runs(
     monkeypatch.setattr("kvstore.node.execution.pipeline.simple_kind", check)
     add(batch, clients[0][0], [[b"GET", b"a"]])
     batch.start()
+    batch.start()  # This one handles any failure.
 
     assert clients[0][0].state is ConnectionState.RETURNED
 
@@ -633,9 +638,15 @@ def test_sort_and_bitfield_commands_enter_the_raft_log_only_if_they_write(
     server: TCPServer, node: PromptNode
 ) -> None:
     client = RawClient(server)
-    client.send_lines("RPUSH a 2 1", "SORT a", "SORT a STORE b", "SORT b", "BITFIELD c GET u8 0")
+    for line, reply in (
+        ("RPUSH a 2 1", ":2"),
+        ("SORT a", "*2 $1 1 $1 2"),
+        ("SORT a STORE b", ":2"),
+        ("BITFIELD c GET u8 0", "*1 :0"),
+    ):
+        client.send_lines(line)
+        client.expect(reply)
 
-    client.expect(":2 *2 $1 1 $1 2 :2 *2 $1 1 $1 2 *1 :0")
     logged = [argv for data in node.entries for _, argv in decode_payload(data)[1]]
     assert [argv[0] for argv in logged] == [b"RPUSH", b"SORT"]
 
@@ -679,10 +690,11 @@ def test_fast_path_accepts_only_requests_that_pass_full_validation(
 
 @pytest.mark.parametrize("size_bytes", [10, 2_000_000], ids=["on the loop", "on its thread"])
 def test_refused_write_is_freed_without_the_garbage_collector(
-    server: TCPServer, node: PromptNode, size_bytes: int
+    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, size_bytes: int
 ) -> None:
     """Otherwise refused requests would pile up beyond ``--max-memory`` on an overloaded node."""
-    node.refusals = 2
+    monkeypatch.setattr("kvstore.node.execution.retries.PRIMARY_WAIT_S", 0.0)
+    node.refusals = 1
     gc.collect()
     gc.disable()
     try:

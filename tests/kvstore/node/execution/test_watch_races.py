@@ -220,9 +220,11 @@ def test_stale_watch_of_an_expired_key_does_not_fail_the_transaction(
     clock.skip(1)
     monkeypatch.setattr(Client, "allows_stale_reads", True)
     monkeypatch.setattr(node, "is_leader", False)
+    client.ask("READONLY")
     client.ask("WATCH", KEY)
     assert node.store.last_stamp_ms < node.stamp_ms()
     monkeypatch.undo()
+    client.ask("READWRITE")
     for line in ("MULTI", *commands):
         client.ask(*line.split())
 

@@ -23,6 +23,7 @@ from kvstore.store.state.entry_payload import encode_payload
 from raft.core.errors import NoLeaderError, NoSpaceError
 from raft.internal import InternalApi
 from tests.kvstore.proxy.application import Application
+from tests.raft.support.waits import in_thread
 from tests.support.in_process.prompt_node import PromptNode, serving
 from tests.support.processes.cluster import eventually
 
@@ -296,12 +297,19 @@ def test_unsubscribe_on_a_full_disk_is_confirmed_only_after_all_earlier_messages
 ):
     subscriber = dial("SUBSCRIBE a", "SUBSCRIBE b", is_plain=True)
     monkeypatch.setattr(node, "propose_later", Mock(side_effect=NoSpaceError("the disk is full")))
-    monkeypatch.setattr(node, "read_barrier", lambda **_: commit(b"PUBLISH", b"a", b"late"))
+    read_later = node.read_later
+
+    def catch_up(on_done):
+        commit(b"PUBLISH", b"a", b"late")
+        read_later(on_done)
+
+    # ``commit`` waits for the event loop, which is the caller of ``read_later``.
+    monkeypatch.setattr(node, "read_later", lambda done, **_: in_thread(lambda: catch_up(done)))
 
     assert subscriber.ask("UNSUBSCRIBE a") == [b"message", b"a", b"late"]
     assert subscriber.read() == [b"unsubscribe", b"a", 1]
 
-    monkeypatch.setattr(node, "read_barrier", Mock(side_effect=NoLeaderError("no leader")))
+    monkeypatch.setattr(node, "read_later", Mock(side_effect=NoLeaderError("no leader")))
     subscriber.send("UNSUBSCRIBE b")
 
     assert is_closed(subscriber)

@@ -130,7 +130,7 @@ def test_bgsave_without_a_majority_is_reported_as_failed_in_info(
 ) -> None:
     """Otherwise a backup script that checks only INFO would copy the previous file."""
     client.save()
-    monkeypatch.setattr("kvstore.node.execution.runner.PRIMARY_WAIT_S", 0.0)
+    monkeypatch.setattr("kvstore.node.execution.retries.PRIMARY_WAIT_S", 0.0)
     monkeypatch.setattr(node, "read_barrier", Mock(side_effect=NoLeaderError()))
 
     for save in (client.bgsave, client.save):

@@ -5,6 +5,7 @@ import pytest
 from kvstore.node.execution.executor import _FINAL_COMMANDS
 from kvstore.node.execution.multi import TRANSACTION_COMMANDS
 from kvstore.node.server_commands.handler_table import FUNCTIONS
+from kvstore.node.server_commands.pubsub_commands import SUBSCRIPTION_KINDS
 from kvstore.node.server_commands.registration import SUBCOMMAND_HANDLERS, handles
 from kvstore.store.commands import registry, server_command_specs
 
@@ -15,7 +16,11 @@ WITHOUT_HANDLER = {"MEMORY": {b"USAGE"}, "ONCE": {b"ACK", b"NACK", b"BATCH", b"R
 def test_every_declared_server_command_has_a_handler():
     local = {spec.name for spec in server_command_specs.TABLE if not spec.is_for_store}
 
-    assert local - FUNCTIONS.keys() == {*TRANSACTION_COMMANDS, *_FINAL_COMMANDS}
+    assert local - FUNCTIONS.keys() == {
+        *TRANSACTION_COMMANDS,
+        *SUBSCRIPTION_KINDS,
+        *_FINAL_COMMANDS,
+    }
 
 
 def test_every_declared_subcommand_has_a_handler():

@@ -5,7 +5,7 @@ index.
 """
 
 from kvstore.node.connections.client_timeouts import ClientTimeouts
-from kvstore.node.connections.connection_states import BATCHED, IDLE, LISTENING
+from kvstore.node.connections.connection_states import BATCHED, IDLE
 from tests.simulated.whole_system.checks.wakeups import _is_being_changed
 from tests.simulated.whole_system.history import history
 from tests.simulated.whole_system.kernel.scheduler import kernel
@@ -48,13 +48,15 @@ def _need_of(client, connection) -> str:
         delivery = pops._latest[0]
         if not delivery.is_settled and delivery.name in service.store.deliveries:
             return "has not acknowledged its popped element"
-    if connection is None or connection.state is LISTENING:
+    if connection is None:
         return ""
     if connection.state is not IDLE:
         is_waiting = connection.state is BATCHED and client.blocked is not None
         return "" if is_waiting else "has a request in progress"
     if connection.has_partial_request and not _is_being_changed(connection):
         return "has sent part of a request"
+    if client.receives_pushes:
+        return ""
     if 0 < service.settings.idle_s_max < service.clock.now_s() - client.last_request.at_s:
         return "has been idle for the setting timeout"
     return ""

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator
 from traceback import walk_stack
 
-from kvstore.node.connections import batch
+from kvstore.node.execution import batch, retries
 from kvstore.node.feeds.blocking import blocked_clients, pop_acks
 from kvstore.node.statistics import recent
 from raft.transport import pacer
@@ -75,6 +75,8 @@ def _needs(reader, now_s: float) -> Iterator[tuple]:
             yield part, due_s, part.step.timer
     if (acks := service.pop_acks)._acked or acks._lost or acks._sent:
         yield acks, min(acks._acks_due_s, now_s + pop_acks.POLL_S), acks.step.timer, acks._retry
+    if (held := reader._batch._retries)._held:
+        yield held, now_s + retries.RETRY_S, held._timer
     if (queue := service.fair_queue)._waiting and queue._expiry.when_s == math.inf:
         yield queue, now_s + queue.quantum_s, queue._expiry
     if (handshakes := reader.handshakes)._new or handshakes._begun:
@@ -90,16 +92,22 @@ def _deadlines(service) -> Iterator[tuple]:
     for lane in service.request_budget._lanes:
         if lane.holders:
             yield lane, min(each.expires_s for each in lane.holders.values()), lane._expiry
+    if (subscribers := service.feeds.subscribers)._deadlines_s:
+        yield subscribers, min(subscribers._deadlines_s.values()), subscribers._timer
     activity = service.statistics.recent
     yield activity, activity.current.began_s + recent.INTERVAL_S, activity._interval_end
 
 
 def _batch_due_s(part, now_s: float) -> float:
-    if part._granted or part._scripts:
+    order = part._order
+    if part._inbox or part._scripts.requests:
         return now_s
     queues = (*part._write_queues, *part._read_queues)
-    began_s = [queue.in_flight_since_s for queue in queues if queue.requests]
-    return min(began_s, default=math.inf) + batch.LATE_S
+    times_s = [queue.in_flight_since_s + batch.LATE_S for queue in queues if queue.requests]
+    for place, _ in order.waiting:
+        ahead = [each for each in place.earlier if not each.lets_pass(place.lane, now_s)]
+        times_s.append(max((each.expires_s for each in ahead), default=now_s))
+    return min(times_s, default=math.inf)
 
 
 def _scripts_due_s(part, now_s: float) -> float:

@@ -49,7 +49,7 @@ def _is_above(server: TCPServer, count: int) -> bool:
 
 def _is_settled(server: TCPServer) -> bool:
     """Return whether every client is either blocked or has no unanswered request."""
-    asleep = ConnectionState.IDLE, ConnectionState.LISTENING
+    asleep = (ConnectionState.IDLE,)
     return all(
         each.client.is_blocked or (not each.items and each.state in asleep)
         for each in server._list_connections()

@@ -1,7 +1,7 @@
 """Batched requests of many clients: no client is affected by the others."""
 
 import socket
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
 from random import Random
@@ -10,9 +10,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore.node.connections import batch
 from kvstore.node.connections.listener import TCPServer
-from kvstore.node.execution import routing
+from kvstore.node.execution import batch, routing
 from kvstore.protocol.resp import encode_request
 from kvstore.store.state.entry_payload import decode_payload
 from raft.core.errors import AskAgainError, NotLeaderError
@@ -20,43 +19,10 @@ from raft.core.membership import Member
 from raft.requests.pending import PendingRequest
 from tests.raft.support.clock import SteppedClock
 from tests.raft.support.waits import in_thread
-from tests.support.in_process.prompt_node import PromptNode, connect
+from tests.support.in_process.holding_node import HoldingNode
+from tests.support.in_process.prompt_node import connect
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.states import read_one, write
-
-
-class HoldingNode(PromptNode):
-    """A node that holds requests in flight until ``let_go``, so that later ones accumulate."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.held: list[Callable[[], None]] = []
-        self.holds = False
-        self.then_refuses = 0  # how many proposals to refuse after ``let_go``
-
-    def _start_held(self) -> None:
-        if self.held:
-            while self.held:
-                self.held.pop(0)()
-            self.refusals = self.then_refuses
-
-    def propose_later(
-        self, commands: Sequence[bytes], on_done: Callable[[PendingRequest], None], **options: Any
-    ) -> None:
-        self._begin(partial(super().propose_later, commands, on_done, **options))
-
-    def read_later(self, on_done: Callable[[PendingRequest], None], **options: bool) -> None:
-        self._begin(partial(super().read_later, on_done, **options))
-
-    def _begin(self, request: Callable[[], None]) -> None:
-        if self.holds:
-            self.held.append(request)
-        else:
-            request()
-
-    def let_go(self) -> None:
-        self.holds = False
-        self.loop.call_at(0, self._start_held)
 
 
 @pytest.fixture
@@ -75,7 +41,7 @@ def clients(server: TCPServer, node: HoldingNode) -> Iterator[list[socket.socket
             assert sock.recv(100) == b"+PONG\r\n"
         first = stack.enter_context(connect(server))
         node.holds = True
-        for kind in (b"SET first 1\n", b"GET first\n"):
+        for kind in (b"SET first 1\n", b"GET second\n"):
             first.sendall(kind)
             first = stack.enter_context(connect(server))
         eventually(lambda: len(node.held) == 2, "a write and a read are under way")
@@ -152,7 +118,7 @@ def test_write_batches_are_split_to_fit_into_a_raft_message(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(batch, "_ALWAYS_FITTING_COUNT", 0)
-    monkeypatch.setattr(batch, "DATA_BYTES_MAX", 6 * batch.RECEIVE_BYTES)
+    monkeypatch.setattr(batch, "DATA_BYTES_MAX", 6 * batch.STEP_BYTES_MAX)
     for sock in clients:
         sock.sendall(encode_request([b"INCR", b"n"]))
     eventually(lambda: gathered(server) == len(clients), "all wait")
@@ -345,10 +311,8 @@ def test_deposed_primary_refuses_a_plain_text_write_that_was_waiting_in_a_batch(
     server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a hang, a primary reads client writes and the new leader's heartbeat together."""
-    add_write = server.reader._batch._add_write
-    monkeypatch.setattr(
-        server.reader._batch, "_add_write", lambda request: (add_write(request), depose(node))
-    )
+    add = server.reader._batch.add
+    monkeypatch.setattr(server.reader._batch, "add", lambda request: (add(request), depose(node)))
     with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as sock:
         sock.sendall(b"SET owner late\n")
 
