@@ -11,10 +11,10 @@ proposal and reads share one read barrier. It wakes a client's thread only for s
 time, exactly one of the two owns a connection's requests (``connection_states.py``).
 
 For example, ``listener.py`` accepts a client and creates its ``ClientConnection``. The client sends
-``SET k v``. ``reader.py`` receives that on the event loop, and adds it to the batch (``batch.py``).
+``SET k v``. ``reader.py`` receives that on the event loop, and adds it to the batch.
 After the commit, the event loop sends the reply. Then the client sends ``KEYS *``, which may be
-slow. The event loop stops reading that socket and wakes the client's thread, which executes the
-command, replies, and hands the socket back.
+slow. The event loop stops reading that socket and wakes the client's thread, which submits the
+request, builds the long reply, and hands the socket back.
 
 ``kvstore/node/execution/routing.py`` decides which of the two runs a request.
 """

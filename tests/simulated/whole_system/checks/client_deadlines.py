@@ -72,7 +72,8 @@ def _check_resting_clients(timeouts: ClientTimeouts) -> None:
         client, connection = clients[client_id], timeouts._connections.get(client_id)
         queued_s = timeouts._idle._times_s.get(client_id)
         is_queued = queued_s is not None and queued_s <= client.last_request.at_s
-        if connection is not None and connection.state is IDLE and not is_queued:
+        is_idle = connection is not None and connection.state is IDLE and not client.receives_pushes
+        if is_idle and not is_queued:
             _fail(client_id, "is idle, but the setting timeout would not end it")
         remembered = index._groups_by_id.get(client_id), client_id in index._listener_ids
         is_stale = remembered != (client.group, client.is_listening)
