@@ -125,6 +125,8 @@ class Place:
             return True
         if lane is None or lane == "read":
             return False
+        if lane == "script" and self.lane != "script":
+            return False  # A script reads the store, at a secondary even its local copy.
         if self.lane == "script" and self.stage is WAITING:
             # Otherwise writes and scripts on one key would take turns, with a commit for each.
             return lane != "script"

@@ -67,6 +67,7 @@ def send(server: TCPServer) -> Send:
         (["SET k v", "TIME"], "STRLEN k", ":1"),
         (["SET k 5"], "INCR k", ":6"),
         (["RPUSH k a"], "BLPOP k 0", "*2 $1 k $1 a"),
+        (["SET k v"], "EVAL return(redis.call('GET',KEYS[1])) 1 k", "$1 v"),
         (["SET k v"], "KEYS k*", "*1 $1 k"),
         (["SUBSCRIBE c"], "PUBLISH c m", ":1"),
         (["PSUBSCRIBE *"], "PUBLISH c m", ":1"),
