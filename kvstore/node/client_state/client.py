@@ -4,6 +4,7 @@ import socket
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import cast
 
 from kvstore.node.access.users import User
@@ -27,7 +28,7 @@ from kvstore.node.feeds.output_buffers import DuplexSocket, OutputBuffer
 from kvstore.node.feeds.psync.replica_server import RdbFilter, RedisReplica
 from kvstore.node.feeds.tracking.tracking_table import ClientCache
 from kvstore.node.memory.consumer_reserve import ReserveClaim
-from kvstore.node.overload.arrival_order import Place
+from kvstore.node.overload.arrival_order import Ticket
 from kvstore.node.overload.fair_queue import Flow
 from kvstore.node.persistence.rdb_writer import Dialect
 from kvstore.node.service.active_clients import ClientGroup
@@ -149,7 +150,7 @@ class Client:
         # the log. It keeps the command from waiting again.
         self.passed_barrier: Barrier | None = None
         self.shared_barrier: SharedBarrier | None = None
-        self.place: Place | None = None  # Its latest place in the order of arrival.
+        self.ticket: Ticket | None = None  # Its latest position in the order of arrival.
         self.writes = WriteHistory()
         self.replies_to_skip: float = 0  # set by CLIENT REPLY SKIP or OFF
         self.last_request = LastRequest(self.began_s)
@@ -439,6 +440,11 @@ class Client:
         if pending.ack_before_apply and pending.error is None:
             self.writes.uncommitted[pending.term] = pending.last_index
             self.service.committed_terms.add(pending.term)
+
+    def unblock_on_disconnect(self) -> None:
+        """Let a disconnect end the blocking command, although nobody reads the socket."""
+        assert self.blocked is not None
+        self.socket.watch_disconnect(partial(self.service.blocked_clients.unblock, self.blocked))
 
     def finish_blocking(self) -> None:
         """Mark the blocking command as finished. Time spent blocked does not count as idle."""

@@ -101,8 +101,9 @@ class ClientTimeouts:
         A connection that is not in the state IDLE is skipped. When it returns to IDLE, it schedules
         itself for the next check.
 
-        A subscriber is never idle. Nor is a client while a popped element is on its way to it. A close would have to reset
-        the connection to requeue the element, and a client that is cut off would miss that reset.
+        A subscriber is never idle. Nor is a client while a popped element is on its way to it. A
+        close would have to reset the connection to requeue the element, and a client that is cut
+        off would miss that reset.
         """
         client, limit_s = connection.client, self._service.settings.idle_s_max
         is_busy = client.receives_pushes or client.unacked_pops.has_reply_in_transit

@@ -1,9 +1,9 @@
 """A client connection, shared between the event loop and the client's own thread.
 
 The client's thread, ``client-N``, does whatever may be slow: a long pipeline, a long command, a
-large value, or waiting for the end of a pause. While it sleeps, the event loop (thread ``raft-loop``) reads
-the socket (``kvstore/node/connections/reader.py``). ``connection_states.py`` says which of the two
-handles the requests at any moment.
+large value, or waiting for the end of a pause. While it sleeps, the event loop (thread
+``raft-loop``) reads the socket (``kvstore/node/connections/reader.py``). ``connection_states.py``
+says which of the two handles the requests at any moment.
 
 A connection ends in one of these ways. In the first three, received requests are answered first.
 
@@ -25,6 +25,7 @@ import math
 import socket
 import struct
 import threading
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -37,6 +38,7 @@ from kvstore.node.connections.client_threads import ClientThread
 from kvstore.node.connections.connection_limit import log_connection_error
 from kvstore.node.connections.connection_states import (
     AWAKE,
+    BACKLOGGED,
     BATCHED,
     CLOSED,
     IDLE,
@@ -106,7 +108,7 @@ class Reader(Protocol):
 
     def register(self, connection: ClientConnection) -> None: ...
     def resume(self, connection: ClientConnection) -> None: ...
-    def reserve_place(self, connection: ClientConnection, start: int = 0) -> None: ...
+    def reserve_ticket(self, connection: ClientConnection, start: int = 0) -> None: ...
     def try_charge_parsing(self, cost_s: float) -> bool: ...
     def postpone(self, connection: ClientConnection, cost_s: float) -> None: ...
 
@@ -369,6 +371,9 @@ class ClientConnection:
             # After a timeout the socket is still open, with half a reply sent. The client could not
             # parse any further reply, so end the connection.
             shutdown_socket(self._sock)
+            # Some commands run only when their reply is due, and the later ones in ``items`` depend
+            # on them. For example, they must not run in the database from before a SELECT.
+            deque(replies, maxlen=0)
         engine.finish(self.client)
 
     def _execute_items(self, *, is_sending: bool = True) -> None:
@@ -603,7 +608,7 @@ class ClientConnection:
         """
         self._ahead_bytes = size_bytes + (self._ahead_bytes if waiting_count else 0)
         if self.client.blocked is None:
-            self._reader.reserve_place(self, waiting_count)
+            self._reader.reserve_ticket(self, waiting_count)
         parser = self._parser
         is_small = self._ahead_bytes < RECEIVE_BYTES and len(self.items) <= REQUEST_COMMANDS_MAX
         return is_small and not (self._should_close() or parser.is_paused or parser.has_partial)
@@ -696,16 +701,16 @@ class ClientConnection:
         self._failure = failure
         previous = self.transition("leave_loop")
         if previous is IDLE:
-            if self.items and failure is None:
-                self._reader.reserve_place(self)
             self._wake_thread()
-        elif previous is BATCHED and (blocked := self.client.blocked):
-            # A client in a blocking command such as BLPOP has sent more input, or has disconnected.
-            # The event loop no longer reads its socket, so watch separately for a disconnect, which
-            # must cancel the blocking command.
+        elif previous is BATCHED and self.client.blocked:
+            self.watch_disconnect()
+
+    def watch_disconnect(self) -> None:
+        """Let a disconnect end the blocking command, even if the loop no longer reads the socket."""
+        self._service.batch.cancel_reservation(self.client)
+        if self.state is BACKLOGGED:
             self._watches_disconnect = True
-            unblock = partial(self._service.blocked_clients.unblock, blocked)
-            self.client.socket.watch_disconnect(unblock)
+            self.client.unblock_on_disconnect()
 
     @property
     def _has_ended(self) -> bool:
@@ -852,7 +857,7 @@ class ClientConnection:
         with self._lock:
             is_done = self.state is BATCHED and not (self.items or client.is_closing)
             if is_done:
-                if client.place is not None:
+                if client.ticket is not None:
                     self._service.batch.cancel_reservation(client)
                 self._transition_locked("end_batch")
         if not is_done:

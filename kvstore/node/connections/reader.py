@@ -38,7 +38,8 @@ class _Waiting(NamedTuple):
     """A wait for this node to catch up with the log, and the connections that share it."""
 
     barrier: Barrier
-    connections: list[ClientConnection]
+    # Each connection comes with the bytes that it had received when the wait began.
+    connections: list[tuple[ClientConnection, int]]
     deadline_s: float
 
 
@@ -111,7 +112,7 @@ class ClientReader:
         """Go on with the rest of a pipeline, whose first request has been answered."""
         self._defer(self._resume, connection)
 
-    def reserve_place(self, connection: ClientConnection, start: int = 0) -> None:
+    def reserve_ticket(self, connection: ClientConnection, start: int = 0) -> None:
         """Keep later requests from overtaking ``connection.items[start:]``. Only on the loop."""
         if commands := list_imminent_commands(connection.client, connection.items, start):
             self._batch.reserve(connection.client, commands)
@@ -210,7 +211,10 @@ class ClientReader:
         batch.step.schedule()
         route, request = choose_route(connection, received, batch.shortcut)
         if request is None:
-            return route is Route.LOCAL and self._try_run_local(connection)
+            if route is Route.LOCAL and self._try_run_local(connection):
+                return True
+            self.reserve_ticket(connection)
+            return False
         connection.transition("begin_batch")
         request.reply_target = connection
         if route is Route.FAST_PATH and request.size == 1:
@@ -220,7 +224,7 @@ class ClientReader:
         else:
             request.has_successor = True
             if batch.add_in_turn(request) and request.kind != "wait":
-                self.reserve_place(connection)
+                self.reserve_ticket(connection)
         return True
 
     def _try_run_local(self, connection: ClientConnection) -> bool:
@@ -239,7 +243,7 @@ class ClientReader:
             return False
         connection.transition("begin_batch")
         if connection.items:
-            self.reserve_place(connection)
+            self.reserve_ticket(connection)
         connection.send_batch_reply(replies)
         return True
 
@@ -256,7 +260,8 @@ class ClientReader:
             self._on_passed(timed.popleft(), None)
         new, self._new_barriers = self._new_barriers, {}
         for barrier, connections in new.items():
-            waiting = _Waiting(barrier, connections, now_s + barrier.timeout_s)
+            sizes = [(each, each.client.activity.received_bytes) for each in connections]
+            waiting = _Waiting(barrier, sizes, now_s + barrier.timeout_s)
             if barrier.timeout_s < math.inf:
                 timed.append(waiting)
             barrier.start(partial(self._defer, self._on_passed, waiting))
@@ -269,8 +274,9 @@ class ClientReader:
         twice, at the timeout and again when the node has caught up. The second call does nothing.
         """
         due, waiting.connections[:] = waiting.connections[:], []
-        for connection in due:
-            if error is None:
+        for connection, received_bytes in due:
+            # The barrier does not cover commands that have arrived since it began.
+            if error is None and connection.client.activity.received_bytes == received_bytes:
                 self._resume(connection, waiting.barrier)
             else:
                 connection.hand_to_thread()

@@ -7,8 +7,8 @@ Requests come from the event loop (``add``), or from a client's thread, which th
 2. ``ArrivalOrder``, if it could overtake an earlier request of another connection.
 3. The queue of its kind. Queued writes share one proposal, and queued reads one read barrier.
 
-The event loop (thread ``raft-loop``) runs all this, so nothing here may block. The callbacks of an
-attempt may run on other threads too, and hand back to the loop through ``_inbox``.
+Nothing here may block. Only the event loop (thread ``raft-loop``) touches the queues. An attempt may
+end on another thread, which then answers its requests, but leaves any retry to the loop.
 """
 
 import itertools
@@ -38,7 +38,7 @@ from kvstore.node.overload.arrival_order import (
     ArrivalOrder,
     Footprint,
     Lane,
-    Place,
+    Ticket,
 )
 from kvstore.node.service.service import Service
 from kvstore.protocol.fast_path import FastPathSets
@@ -74,11 +74,11 @@ EARLY_POP_COMMANDS_MAX: Final = 16
 class _Queue:
     """Requests that can share one attempt, and are waiting for it."""
 
-    __slots__ = ("in_flight_since_s", "place", "requests")
+    __slots__ = ("in_flight_since_s", "requests", "ticket")
 
     def __init__(self) -> None:
         self.requests: list[Request] = []
-        self.place: Place | None = None  # The place of ``requests``, unless they are reads.
+        self.ticket: Ticket | None = None  # The ticket of ``requests``, unless they are reads.
         # When this queue's latest batch was submitted; minus infinity once that batch is done.
         self.in_flight_since_s = -math.inf
 
@@ -86,14 +86,14 @@ class _Queue:
 class _Flight:
     """The requests that have left a queue together, or one that runs alone."""
 
-    __slots__ = ("began_s", "is_shared", "left_count", "place", "queue")
+    __slots__ = ("began_s", "is_shared", "queue", "ticket", "unfinished")
 
     def __init__(
-        self, queue: _Queue | None, place: Place | None, count: int, began_s: float
+        self, queue: _Queue | None, ticket: Ticket | None, requests: list[Request], began_s: float
     ) -> None:
-        self.queue, self.place, self.began_s = queue, place, began_s
-        self.left_count = count  # How many of the requests have not finished their attempt.
-        self.is_shared = count > 1
+        self.queue, self.ticket, self.began_s = queue, ticket, began_s
+        self.unfinished = set(requests)  # Several threads may remove requests at once.
+        self.is_shared = len(requests) > 1
 
 
 class Batch:
@@ -132,9 +132,9 @@ class Batch:
         self._call_on_loop(self._add_in_order, request)
 
     def cancel_reservation(self, client: Client) -> None:
-        """Give up any place that ``reserve`` has kept, because no request will take it soon."""
-        if (place := client.place) is not None and place.stage is RECEIVED:
-            self._order.advance(place, DONE)
+        """Give up any ticket that ``reserve`` has kept, because no request will take it soon."""
+        if (ticket := client.ticket) is not None and ticket.stage is RECEIVED:
+            self._order.advance(ticket, DONE)
 
     def _call_on_loop(self, call: Callable[..., None], *args: object) -> None:
         self._inbox.append(partial(call, *args))
@@ -143,25 +143,25 @@ class Batch:
     # ---- Collecting requests ----
 
     def reserve(self, client: Client, commands: Sequence[Argv]) -> None:
-        """Keep the place of commands that have arrived, but can't become a request yet."""
-        client.place = self._order.reserve(client.place, commands)
+        """Keep the ticket of commands that have arrived, but can't become a request yet."""
+        client.ticket = self._order.reserve(client.ticket, commands)
 
     def add_in_turn(self, request: Request) -> bool:
         """Like ``add``, but an expensive request first waits in the ``FairQueue``.
 
-        Returns False if it has to. It then loses its place in the order of arrival.
+        Returns False if it has to. It then loses its ticket in the order of arrival.
         """
         if not (request.kind == "wait" or is_short(request)):
-            granted = partial(self._call_on_loop, self._add_granted, request)
+            changes = request.client.last_request.leader_changes
+            granted = partial(self._call_on_loop, self._add_granted, request, changes)
             if not self._fair_queue.try_take(request.client.flow, request.cost_s, granted):
                 self.cancel_reservation(request.client)
                 return False
         self.add(request)
         return True
 
-    def _add_granted(self, request: Request) -> None:
-        is_same_leader = request.client.last_request.leader_changes == self._leader_changes
-        if self._prepare_after_wait(request, is_same_leader=is_same_leader):
+    def _add_granted(self, request: Request, leader_changes: int) -> None:
+        if self._prepare_after_wait(request, is_same_leader=leader_changes == self._leader_changes):
             self.add(request)
 
     def add(self, request: Request) -> None:
@@ -174,20 +174,21 @@ class Batch:
         order, client = self._order, request.client
         # The first test is a shortcut for the common case that nothing could be overtaken.
         is_shared_write = request.kind == "write" and not request.runs_alone
-        if (order.others if is_shared_write else order.places) and not request.is_local:
-            place = order.enter(client.place, _lane_of(request), request.argvs)
-            if place is not None:
-                client.place = request.place = place
-                order.wait(place, partial(self._leave_order, request, place))
+        if (order.write_blockers if is_shared_write else order.tickets) and not request.is_local:
+            ticket = order.enter(client.ticket, _lane_of(request), request.argvs)
+            if ticket is not None:
+                client.ticket = request.ticket = ticket
+                changes = client.last_request.leader_changes
+                order.wait(ticket, partial(self._leave_order, request, ticket, changes))
                 return
         self._enqueue(request)
 
-    def _leave_order(self, request: Request, place: Place) -> None:
-        is_same_leader = request.client.last_request.leader_changes == self._leader_changes
+    def _leave_order(self, request: Request, ticket: Ticket, leader_changes: int) -> None:
+        is_same_leader = leader_changes == self._leader_changes
         if is_same_leader or self._prepare_after_wait(request, is_same_leader=False):
             self._enqueue(request)
-        stage = QUEUED if place.lane in ("write", "script") else STARTED
-        self._order.advance(place, DONE if place.lane == "wait" else stage)
+        stage = QUEUED if ticket.lane in ("write", "script") else STARTED
+        self._order.advance(ticket, DONE if ticket.lane == "wait" else stage)
 
     def _enqueue(self, request: Request) -> None:
         client, kind = request.client, request.kind
@@ -211,9 +212,9 @@ class Batch:
             queue = self._scripts
         else:
             queue = self._early_ack_writes if request.ack_before_apply else self._writes
-        if (place := queue.place) is None:
-            place = queue.place = self._order.open_batch(_lane_of(request))
-        place.unseen.append(request.argvs)
+        if (ticket := queue.ticket) is None:
+            ticket = queue.ticket = self._order.open_batch(_lane_of(request))
+        ticket.unscanned.append(request.argvs)
         queue.requests.append(request)
 
     def _resume_read(self, request: Request) -> None:
@@ -265,31 +266,31 @@ class Batch:
             if queue.requests:
                 next_s = min(next_s, self._start_writes(queue, now_s))
         if self._scripts.requests:
-            scripts, on_done = self._take_off(self._scripts, now_s)
+            scripts, on_done = self._begin_flight(self._scripts, now_s)
             for group in _split_by_size(scripts):
                 Attempt(group, on_done).start()
         if next_s < self.step.timer.when_s:
             self.step.timer.reschedule(next_s)
 
-    def _take_off(
+    def _begin_flight(
         self, queue: _Queue, now_s: float
     ) -> tuple[list[Request], Callable[[Sequence[Request], int], None]]:
         """Empty a queue. Return its requests, and the callback for their attempts."""
-        requests, place = queue.requests, queue.place
-        queue.requests, queue.place, queue.in_flight_since_s = [], None, now_s
-        if place is not None:
-            self._order.advance(place, STARTED)
-            if self._order.others:
-                for own in filter(None, (each.place for each in requests)):
+        requests, ticket = queue.requests, queue.ticket
+        queue.requests, queue.ticket, queue.in_flight_since_s = [], None, now_s
+        if ticket is not None:
+            self._order.advance(ticket, STARTED)
+            if self._order.write_blockers:
+                for own in filter(None, (each.ticket for each in requests)):
                     self._order.advance(own, STARTED)
-        return requests, partial(self._on_attempt_done, _Flight(queue, place, len(requests), now_s))
+        return requests, partial(self._on_attempt_done, _Flight(queue, ticket, requests, now_s))
 
     def _start_alone(self, request: Request) -> None:
-        place = None
+        ticket = None
         if request.kind not in ("read", "wait") and not request.is_local:
-            place = self._order.open_batch(_lane_of(request))
-            place.stage, place.unseen = STARTED, [request.argvs]
-        flight = _Flight(None, place, 1, self._clock.now_s())
+            ticket = self._order.open_batch(_lane_of(request))
+            ticket.stage, ticket.unscanned = STARTED, [request.argvs]
+        flight = _Flight(None, ticket, [request], self._clock.now_s())
         Attempt([request], partial(self._on_attempt_done, flight)).start()
 
     def _start_reads(self, queue: _Queue, now_s: float) -> float:
@@ -301,7 +302,7 @@ class Batch:
         due_s = queue.in_flight_since_s + LATE_S
         if now_s < due_s:
             return due_s
-        Attempt(*self._take_off(queue, now_s)).start()
+        Attempt(*self._begin_flight(queue, now_s)).start()
         return math.inf
 
     def _start_writes(self, queue: _Queue, now_s: float) -> float:
@@ -311,7 +312,7 @@ class Batch:
             due_s = queue.in_flight_since_s + (DISTANT_LATE_S if is_distant else LATE_S)
             if now_s < due_s:
                 return due_s
-        writes, on_done = self._take_off(queue, now_s)
+        writes, on_done = self._begin_flight(queue, now_s)
         for group in _split_into_proposals(writes) if len(writes) > 1 else (writes,):
             Attempt(group, on_done).start()
         if self._service.blocked_clients.count:
@@ -331,10 +332,10 @@ class Batch:
         self, flight: _Flight, requests: Sequence[Request], last_index: int
     ) -> None:
         """Answer the requests that have finished, and hand the failed ones to ``_retry``."""
-        flight.left_count -= len(requests)
-        if not flight.left_count:
-            if flight.place is not None:
-                self._order.advance(flight.place, DONE)
+        flight.unfinished.difference_update(requests)
+        if not flight.unfinished:
+            if flight.ticket is not None:
+                self._order.advance(flight.ticket, DONE)
             if (queue := flight.queue) is not None:
                 if queue.in_flight_since_s == flight.began_s:  # No newer batch has begun.
                     queue.in_flight_since_s = -math.inf
@@ -354,12 +355,16 @@ class Batch:
         """
         service, is_read, done = self._service, requests[0].kind == "read", []
         for request in requests:
-            if request.place is not None:
-                self._order.advance(request.place, DONE)
+            if request.ticket is not None:
+                self._order.advance(request.ticket, DONE)
             if request.run_on_thread is None:
                 if request.client.flow.turn is not None:
                     self._fair_queue.end_turn(request.client.flow)
-                if request.error is None and request.kind != "subscribe" and not request.is_stale:
+                if (
+                    request.error is None
+                    and request.kind != "subscribe"
+                    and not request.needs_new_admission
+                ):
                     done.append(request)
         if not is_read:
             request_stats.record_completion(service, done, began_s, last_index)
@@ -386,7 +391,7 @@ class Batch:
             elif isinstance(failure, StaleAdmissionError | OutdatedError):
                 # A user or a pause has changed. The commands go back to their client's thread
                 # unexecuted, which checks them again and waits for the end of any pause.
-                request.is_stale = True
+                request.needs_new_admission = True
                 self._answer(flight.began_s, [request], 0)
             elif isinstance(failure, KVError):
                 self._fail(request, failure)
@@ -427,9 +432,9 @@ class Batch:
             request.failure = None
             if self._prepare_after_wait(request, is_same_leader=False):
                 self._enqueue(request)
-        if not queue.requests and queue.place is not None:
-            self._order.advance(queue.place, DONE)
-            queue.place = None
+        if not queue.requests and queue.ticket is not None:
+            self._order.advance(queue.ticket, DONE)
+            queue.ticket = None
 
     def _fail(self, request: Request, error: KVError) -> None:
         if request.has_expired_key:

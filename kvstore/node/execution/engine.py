@@ -294,17 +294,13 @@ class Attempt:
         client.update_blocked_index()
         client.feed_monitors([argv])
         request.was_monitored = True
-        blocked_clients = self._service.blocked_clients
-        blocked_clients.block(client.blocked)
-        if request.run_on_thread is not None:  # Nobody reads the socket meanwhile.
-            client.socket.watch_disconnect(partial(blocked_clients.unblock, client.blocked))
+        self._service.blocked_clients.block(client.blocked)
+        request.reply_target.watch_disconnect()
 
     def _on_unblocked(self, result: Result | None, last_index: int) -> None:
         (request,) = self._requests
         client, blocked = request.client, request.client.blocked
         assert blocked is not None
-        if request.run_on_thread is not None:
-            client.socket.unwatch_disconnect()
         client.finish_blocking()
         pops = client.unacked_pops
         if blocked.is_served_after_eof and not client.disconnected_while_waiting:

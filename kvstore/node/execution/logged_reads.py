@@ -14,12 +14,13 @@ from kvstore.node.persistence.state_machine import StoreMachine
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv
 from kvstore.store.commands import registry
+from kvstore.store.commands.dispatch import COMMANDS_WITH_DATABASE_ARG
 from kvstore.store.data.engine.scan_options import parse_scan_options
 from raft.core.limits import STEP_S_MAX
 
 REQUEST_BYTES_MAX: Final = 1024 * 1024  # The most that the logged reads of one request may visit.
-# The limit for one read without the flag ``brief``. Its time may grow faster than its keys' size,
-# as that of LCS does.
+# The time of a read without the flag ``brief`` may grow with the square of its keys' size, as that of
+# LCS does. Keys of this size use up a request's budget.
 SLOW_READ_BYTES_MAX: Final = 4096
 KEY_BYTES: Final = 64  # What a read without keys, such as KEYS, is charged for each key it visits.
 ELEMENT_BYTES: Final = 1024  # What a page of a large collection is charged for each element.
@@ -56,6 +57,8 @@ class LoggedReadBudget:
         for database, sent in self.writes:
             spec = registry.lookup(argv := registry.unwrap_session(sent))
             keys = registry.keys_of(spec, argv)
+            if spec.name in COMMANDS_WITH_DATABASE_ARG:
+                self._left_bytes = -math.inf  # Any key of another database may be large now.
             added_bytes = math.inf if "amplifies" in spec.flags else sum(map(len, argv))
             if len(keys) > 1:  # The write may move one key's value to another, as RENAME does.
                 added_bytes += sum(self._measure(database, key) for key in keys)
@@ -66,6 +69,8 @@ class LoggedReadBudget:
 
     def _estimate_bytes(self, database: int, spec: CommandSpec, argv: Argv) -> float:
         keys = registry.keys_of(spec, argv)
+        if "repeats" in spec.flags and len(argv) > 2 and argv[2].startswith(b"-"):
+            return math.inf
         count_max = math.inf
         if "pages" in spec.flags:
             count_max = parse_scan_options(argv, 2 + len(keys)).count_min
@@ -73,8 +78,8 @@ class LoggedReadBudget:
             count = len(self._machine.store.databases[database]) + self._writes_count
             return KEY_BYTES * min(count, count_max)
         size_bytes = sum(self._measure(database, key) for key in keys)
-        if not spec.is_brief_read and size_bytes > SLOW_READ_BYTES_MAX:
-            return math.inf
+        if not spec.is_brief_read:
+            return max(size_bytes, REQUEST_BYTES_MAX * (size_bytes / SLOW_READ_BYTES_MAX) ** 2)
         return min(size_bytes, ELEMENT_BYTES * count_max)
 
     def _measure(self, database: int, key: bytes) -> float:

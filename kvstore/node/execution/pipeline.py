@@ -2,8 +2,8 @@
 
 Such a group is a ``Request``. Each request costs a round trip between nodes, so requests are made
 as long as possible. Consecutive writes, scripts and transactions form one request, along with the
-short reads and the local commands between them. The event loop and the clients' threads both use this module, so they
-split at the same points.
+short reads and the local commands between them. The event loop and the clients' threads both use
+this module, so they split at the same points. docs/adr/0026 lists what can join.
 
 While other clients are active, a request also ends once it holds a *quantum* of work, which is a
 few milliseconds of processor time (``kvstore/node/overload/fair_queue.py``). A transaction is never

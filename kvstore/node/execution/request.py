@@ -22,7 +22,7 @@ from kvstore.node.client_state.batch_session import precedes_write, tags_of
 from kvstore.node.client_state.client import Client
 from kvstore.node.client_state.read_barrier import SharedBarrier
 from kvstore.node.execution.retries import RetryPolicy
-from kvstore.node.overload.arrival_order import Place
+from kvstore.node.overload.arrival_order import Ticket
 from kvstore.protocol.batch_tag import PRECEDES_WRITE, BatchTag
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import OK, QUEUED, Argv, LazyReply, Reply, SimpleString, concatenated
@@ -63,6 +63,9 @@ class ReplyTarget(Protocol):
         If the request has stopped early, its remaining commands are still to be executed.
         """
 
+    def watch_disconnect(self) -> None:
+        """Make sure that a disconnect ends the client's blocking command, which has just begun."""
+
 
 class Request:
     """One or more commands of a client that execute as a unit.
@@ -84,9 +87,11 @@ class Request:
     run_on_thread: Callable[[Callable[[], None]], None] | None = None
     has_successor = False  # More commands of the client have arrived, and may share its barrier.
     barrier: SharedBarrier | None = None
-    place: Place | None = None  # It is set if the request has a place of its own.
+    ticket: Ticket | None = None  # It is set if the request does not just share its batch's.
     retry_policy: RetryPolicy | None = None
-    is_stale = False  # Nothing was executed, because a user or a pause has changed since admission.
+    needs_new_admission = (
+        False  # Nothing was executed, because a user or a pause has changed since admission.
+    )
     watched: Watched | None = None  # The keys that a transaction watches.
     # For a ``MixedPipeline``: how many of its commands are reads, and how many don't touch the
     # store, such as PING.

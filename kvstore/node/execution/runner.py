@@ -51,11 +51,18 @@ BLOCKING_ARGS_MAX: Final = 10_000
 class _Waiter:
     """The thread that has submitted a request. It runs the slow steps that the loop hands to it."""
 
-    def __init__(self) -> None:
+    def __init__(self, client: Client) -> None:
+        self._client, self._is_watching = client, False
         self.steps: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
 
     def send_results(self, request: Request) -> None:
+        if self._is_watching:
+            self._client.socket.unwatch_disconnect()
         self.steps.put(None)
+
+    def watch_disconnect(self) -> None:
+        self._is_watching = True
+        self._client.unblock_on_disconnect()
 
     def run_until_done(self) -> None:
         while (step := self.steps.get()) is not None:
@@ -122,7 +129,11 @@ class RequestRunner:
         request.error = request.error or self._prepare(request)
         while request.error is None and self._submit(request):
             # Only an entry of its own names the client's user, and so ignores changes to others.
-            request.runs_alone, request.is_stale, request.has_expired_key = True, False, False
+            request.runs_alone, request.needs_new_admission, request.has_expired_key = (
+                True,
+                False,
+                False,
+            )
             stale_revisions.append(request.acl_revision)
             request.error = (
                 self._admit_again(request)
@@ -135,11 +146,11 @@ class RequestRunner:
 
     def _submit(self, request: Request) -> bool:
         """Wait while the event loop executes a request. Return whether its admission was stale."""
-        waiter = request.reply_target = _Waiter()
+        waiter = request.reply_target = _Waiter(self._client)
         request.run_on_thread, request.retry_policy = waiter.steps.put, self._policy
         self._service.batch.submit(request)
         waiter.run_until_done()
-        return request.is_stale
+        return request.needs_new_admission
 
     def _must_run_alone(self, request: Request) -> bool:
         """Whether a request can't share an attempt with those of other clients."""

@@ -6,6 +6,7 @@ applied. That module also repeats the entry until it is committed, because a sub
 a failover.
 """
 
+import operator
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, cast
@@ -104,6 +105,10 @@ class SubscriptionChange(Request):
             service.commit_waiters.renew()
             on_done([self], 0)
 
+        def on_outcome(error: KVError | None) -> None:
+            # Checking the permissions for many subscriptions is slow.
+            (self.run_on_thread or operator.call)(partial(finish, error))
+
         try:
             prepare_for_pushes(client)
             service.feeds.subscribers.start_change(
@@ -111,7 +116,7 @@ class SubscriptionChange(Request):
                 self._steps,
                 self._matchers,
                 partial(service.access.check_subscriptions, client),
-                finish,
+                on_outcome,
                 needs_log=self._needs_log,
             )
         except KVError as error:

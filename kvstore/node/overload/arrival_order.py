@@ -4,23 +4,25 @@ Redis executes commands in the order of their arrival, and programs rely on that
 send SUBSCRIBE on one connection, and PUBLISH on another without waiting for the confirmation. Here,
 a command may have to wait for its connection's previous commit, and a read needs no commit at all.
 
-So each write, script and subscription has a ``Place`` from its arrival until its reply. A later
-request waits until the places that it *conflicts* with are far enough ahead:
+So each write, script and subscription has a ``Ticket`` from its arrival until its reply. A later
+request waits until the tickets that it *conflicts* with are far enough ahead:
 
-- Two places conflict if the earlier one writes a key that the later one names. A command without
+- Two tickets conflict if the earlier one writes a key that the later one names. A command without
   keys, such as FLUSHALL or SCAN, names all keys. A message names its channel.
 - A subscription conflicts with every write and script, because any of them may publish.
 
-Rule 1: a place holds others up for WAIT_S_MAX at most, so that a slow script or a failover of one
+Rule 1: a ticket holds others up for WAIT_S_MAX at most, so that a slow script or a failover of one
 client's write delays nobody for long.
 
-Rule 2: a request is compared with the latest PLACES_MAX places only. The writes of one batch share
-a place, so only many connections that all send ahead of their replies exceed that.
+Rule 2: a request is compared with the latest TICKETS_MAX tickets only. The writes of one batch share
+a ticket, so it takes many connections that send ahead of their replies, or whose writes run alone,
+to exceed that.
 
 Everything here runs on the event loop, but any thread may call ``ArrivalOrder.advance``.
 """
 
 import math
+import threading
 from collections.abc import Callable, Iterable, Sequence
 from enum import IntEnum, auto
 from itertools import islice
@@ -33,7 +35,7 @@ from raft.transport.event_loop import Step
 from raft.util.clock import Clock
 
 WAIT_S_MAX: Final = 0.25
-PLACES_MAX: Final = 64
+TICKETS_MAX: Final = 64
 # Only this many commands of a request count, and this many keys of a command.
 _NAMES_MAX: Final = 1024
 
@@ -42,10 +44,10 @@ Lane = Literal["write", "alone", "script", "read", "wait"]
 
 
 class Stage(IntEnum):
-    """How far the commands of a place have come."""
+    """How far the commands of a ticket have come."""
 
     RECEIVED = auto()  # They wait in their connection.
-    WAITING = auto()  # They wait for earlier places.
+    WAITING = auto()  # They wait for earlier tickets.
     QUEUED = auto()  # They wait in their lane, which keeps its order.
     STARTED = auto()
     DONE = auto()
@@ -94,33 +96,33 @@ class Footprint:
         return bool(later.named) and (self.writes_all or not self.written.isdisjoint(later.named))
 
 
-class Place:
+class Ticket:
     """A position in the order of arrival, for one connection's commands or one batch's."""
 
-    __slots__ = ("_footprint", "earlier", "expires_s", "lane", "stage", "unseen")
+    __slots__ = ("_footprint", "earlier", "expires_s", "lane", "stage", "unscanned")
 
     def __init__(self, stage: Stage, lane: Lane | None, now_s: float) -> None:
         self.stage, self.lane = stage, lane  # The lane is None while the stage is RECEIVED.
         self.expires_s = now_s + WAIT_S_MAX
-        self.earlier: list[Place] = []  # The places that must go first.
-        # The commands that ``footprint`` has yet to add. Most places are never asked for it.
-        self.unseen: list[Sequence[Argv]] = []
+        self.earlier: list[Ticket] = []  # The tickets that must go first.
+        # The commands that ``footprint`` has yet to add. Most tickets are never asked for it.
+        self.unscanned: list[Sequence[Argv]] = []
         self._footprint: Footprint | None = None
 
     @property
     def footprint(self) -> Footprint:
         footprint = self._footprint = self._footprint or Footprint()
-        unseen = self.unseen  # Another thread may replace the list.
-        while unseen:
-            footprint.add(unseen.pop())
+        unscanned = self.unscanned  # Another thread may replace the list.
+        while unscanned:
+            footprint.add(unscanned.pop())
         return footprint
 
     def finish(self) -> None:
-        """Let go of the commands, because an idle client keeps its last place."""
-        self.earlier, self.unseen, self._footprint = [], [], None
+        """Let go of the commands, because an idle client keeps its last ticket."""
+        self.earlier, self.unscanned, self._footprint = [], [], None
 
     def lets_pass(self, lane: Lane | None, now_s: float) -> bool:
-        """Whether a later request that conflicts with this place may enter ``lane`` now."""
+        """Whether a later request that conflicts with this ticket may enter ``lane`` now."""
         if self.stage is DONE or self.expires_s <= now_s:
             return True
         if lane is None or lane == "read":
@@ -133,8 +135,8 @@ class Place:
         is_behind = lane == "wait" or lane == self.lane
         return self.stage >= (QUEUED if is_behind else STARTED)
 
-    def follows(self, other: Place) -> bool:
-        """Whether this place waits for ``other``, directly or through further places."""
+    def follows(self, other: Ticket) -> bool:
+        """Whether this ticket waits for ``other``, directly or through further tickets."""
         found, unvisited = {self}, [self]
         while unvisited and other not in found:
             new = {*unvisited.pop().earlier} - found
@@ -144,79 +146,81 @@ class Place:
 
 
 class ArrivalOrder:
-    """The places of one node, and the requests that wait for earlier ones."""
+    """The tickets of one node, and the requests that wait for earlier ones."""
 
     def __init__(self, clock: Clock, step: Step) -> None:
         """``step`` must call ``release``."""
         self._clock, self._step = clock, step
-        self.places: dict[Place, None] = {}  # Those that are not done, oldest first.
+        self._lock = threading.Lock()  # It guards changes to the next two fields, and to stages.
+        self.tickets: dict[Ticket, None] = {}  # Those that are not done, oldest first.
         # Those of them that are not a batch of writes. Only these can hold up a write.
-        self.others: dict[Place, None] = {}
-        self.waiting: list[tuple[Place, Callable[[], None]]] = []
-        self._has_changed = False  # A place has advanced since ``release`` last looked.
-        self._release_s = math.inf  # When the first place expires that one of ``waiting`` needs.
+        self.write_blockers: dict[Ticket, None] = {}
+        self.waiting: list[tuple[Ticket, Callable[[], None]]] = []
+        self._has_changed = False  # A ticket has advanced since ``release`` last looked.
+        self._release_s = math.inf  # When the first ticket expires that one of ``waiting`` needs.
 
-    def open_batch(self, lane: Lane) -> Place:
-        """Return a place for the requests that are about to be queued in ``lane``."""
-        place = Place(QUEUED, lane, self._clock.now_s())
-        self.places[place] = None
-        if lane != "write":
-            self.others[place] = None
-        return place
+    def open_batch(self, lane: Lane) -> Ticket:
+        """Return a ticket for the requests that are about to be queued in ``lane``."""
+        ticket = Ticket(QUEUED, lane, self._clock.now_s())
+        self._add(ticket)
+        return ticket
 
-    def reserve(self, last: Place | None, commands: Sequence[Argv]) -> Place | None:
-        """Keep a place for commands that must wait in their connection, and return it.
+    def reserve(self, last: Ticket | None, commands: Sequence[Argv]) -> Ticket | None:
+        """Keep a ticket for commands that must wait in their connection, and return it.
 
-        ``last`` is the connection's latest place. It is returned if no new one is needed.
+        ``last`` is the connection's latest ticket. It is returned if no new one is needed.
         """
         footprint, now_s = Footprint(commands), self._clock.now_s()
         if last is None or last.stage is not RECEIVED:
             if not (footprint.writes or footprint.subscribes):
                 return last
-            place = Place(RECEIVED, None, now_s)
-            place.earlier = [*filter(None, [last]), *self._find_conflicts(footprint, None, now_s)]
-            self.places[place] = self.others[place] = None
+            ticket = Ticket(RECEIVED, None, now_s)
+            ticket.earlier = [*filter(None, [last]), *self._find_conflicts(footprint, None, now_s)]
+            self._add(ticket)
         else:
-            # The new commands will run along with the reserved ones. A place that waits for those
+            # The new commands will run along with the reserved ones. A ticket that waits for those
             # must not hold them up.
-            place, found = last, self._find_conflicts(footprint, None, now_s)
-            place.earlier += [p for p in found if p not in place.earlier and not p.follows(place)]
-        place.unseen.append(commands)
-        return place
+            ticket, found = last, self._find_conflicts(footprint, None, now_s)
+            ticket.earlier += [
+                p for p in found if p not in ticket.earlier and not p.follows(ticket)
+            ]
+        ticket.unscanned.append(commands)
+        return ticket
 
-    def enter(self, last: Place | None, lane: Lane, commands: Sequence[Argv]) -> Place | None:
-        """Return the place in which a request must wait, or None if it may enter ``lane`` now.
+    def enter(self, last: Ticket | None, lane: Lane, commands: Sequence[Argv]) -> Ticket | None:
+        """Return the ticket in which a request must wait, or None if it may enter ``lane`` now.
 
-        ``last`` is the connection's latest place. If that was reserved, it is now the request's.
+        ``last`` is the connection's latest ticket. If that was reserved, it is now the request's.
         """
         now_s = self._clock.now_s()
         if last is not None and last.stage is RECEIVED:
             last.stage, last.lane = WAITING, lane
             return last
-        if all(each.lets_pass(lane, now_s) for each in self._list_latest()):
+        if all(each.lets_pass(lane, now_s) for each in self._list_latest(now_s)):
             return None
         if not (earlier := self._find_conflicts(Footprint(commands), lane, now_s)):
             return None
-        place = Place(WAITING, lane, now_s)
-        place.earlier = earlier
+        ticket = Ticket(WAITING, lane, now_s)
+        ticket.earlier = earlier
         if lane not in ("read", "wait"):
-            place.unseen.append(commands)
-            self.places[place] = self.others[place] = None
-        return place
+            ticket.unscanned.append(commands)
+            self._add(ticket)
+        return ticket
 
-    def wait(self, place: Place, proceed: Callable[[], None]) -> None:
-        """Have ``release`` call ``proceed`` once the earlier places let ``place`` pass."""
-        self.waiting.append((place, proceed))
+    def wait(self, ticket: Ticket, proceed: Callable[[], None]) -> None:
+        """Have ``release`` call ``proceed`` once the earlier tickets let ``ticket`` pass."""
+        self.waiting.append((ticket, proceed))
         self._has_changed = True
         self._step.schedule()
 
-    def advance(self, place: Place, stage: Stage) -> None:
-        """Record that the commands of a place have reached ``stage``."""
-        place.stage = max(place.stage, stage)
-        if stage is DONE:
-            place.finish()
-            self.places.pop(place, None)
-            self.others.pop(place, None)
+    def advance(self, ticket: Ticket, stage: Stage) -> None:
+        """Record that the commands of a ticket have reached ``stage``."""
+        with self._lock:
+            ticket.stage = max(ticket.stage, stage)
+            if stage is DONE:
+                ticket.finish()
+                self.tickets.pop(ticket, None)
+                self.write_blockers.pop(ticket, None)
         if self.waiting:
             self._has_changed = True
             self._step.schedule()
@@ -227,22 +231,35 @@ class ArrivalOrder:
         while self._has_changed or self._release_s <= now_s:
             self._has_changed, self._release_s = False, math.inf
             still_waiting = []
-            for place, proceed in sorted(self.waiting, key=lambda each: each[0].expires_s):
-                place.earlier = [p for p in place.earlier if not p.lets_pass(place.lane, now_s)]
-                if place.earlier:
-                    still_waiting.append((place, proceed))
-                    self._release_s = min(self._release_s, *(p.expires_s for p in place.earlier))
+            for ticket, proceed in sorted(self.waiting, key=lambda each: each[0].expires_s):
+                ticket.earlier = [p for p in ticket.earlier if not p.lets_pass(ticket.lane, now_s)]
+                if ticket.earlier:
+                    still_waiting.append((ticket, proceed))
+                    self._release_s = min(self._release_s, *(p.expires_s for p in ticket.earlier))
                 else:
                     proceed()
             self.waiting = still_waiting
         return self._release_s
 
-    def _list_latest(self) -> list[Place]:
-        return [*islice(reversed(self.places), PLACES_MAX)]
+    def _add(self, ticket: Ticket) -> None:
+        with self._lock:
+            self.tickets[ticket] = None
+            if ticket.lane != "write" or ticket.stage is not QUEUED:
+                self.write_blockers[ticket] = None
 
-    def _find_conflicts(self, footprint: Footprint, lane: Lane | None, now_s: float) -> list[Place]:
+    def _list_latest(self, now_s: float) -> list[Ticket]:
+        """Return the tickets to compare a request with, and forget those that have expired."""
+        with self._lock:
+            while self.tickets and (oldest := next(iter(self.tickets))).expires_s <= now_s:
+                del self.tickets[oldest]
+                self.write_blockers.pop(oldest, None)
+            return [*islice(reversed(self.tickets), TICKETS_MAX)]
+
+    def _find_conflicts(
+        self, footprint: Footprint, lane: Lane | None, now_s: float
+    ) -> list[Ticket]:
         return [
             each
-            for each in self._list_latest()
+            for each in self._list_latest(now_s)
             if not each.lets_pass(lane, now_s) and each.footprint.affects(footprint)
         ]

@@ -115,7 +115,7 @@ def parse_hrandfield(argv: Argv) -> tuple[int | None, bool]:
     return parse_sample_count(argv, b"WITHVALUES")
 
 
-@commands.read("HRANDFIELD key [count [WITHVALUES]]", "6.2.0 brief", parse_hrandfield)
+@commands.read("HRANDFIELD key [count [WITHVALUES]]", "6.2.0 brief repeats", parse_hrandfield)
 def hrandfield(keys: Keyspace, key: bytes, parsed: tuple[int | None, bool]) -> Reply:
     """Returns one random field, or several. With a negative count, fields can repeat."""
     (count, with_values), fields = parsed, open_hash(keys, key)

@@ -115,7 +115,7 @@ def parse_srandmember(argv: Argv) -> int | None:
     return parse_sample_count(argv, b"")[0]
 
 
-@commands.read("SRANDMEMBER key [count]", "1.0.0 brief", parse_srandmember)
+@commands.read("SRANDMEMBER key [count]", "1.0.0 brief repeats", parse_srandmember)
 def srandmember(keys: Keyspace, key: bytes, count: int | None) -> Reply:
     """Returns one random member, or several. With a negative count, members can repeat."""
     members = _open_set(keys, key)

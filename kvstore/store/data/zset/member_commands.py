@@ -103,7 +103,7 @@ def parse_zrandmember(argv: Argv) -> tuple[int | None, bool]:
     return parse_sample_count(argv, b"WITHSCORES")
 
 
-@commands.read("ZRANDMEMBER key [count [WITHSCORES]]", "6.2.0 brief", parse_zrandmember)
+@commands.read("ZRANDMEMBER key [count [WITHSCORES]]", "6.2.0 brief repeats", parse_zrandmember)
 def zrandmember(keys: Keyspace, key: bytes, parsed: tuple[int | None, bool]) -> Reply:
     """Returns one random member, or several. With a negative count, members can repeat."""
     (count, has_scores), members = parsed, open_sorted_set(keys, key)

@@ -120,6 +120,19 @@ def test_commands_after_a_pipelined_select_run_in_its_database(client):
     assert (appended, last) == (2, "a")
 
 
+def test_select_takes_effect_although_the_client_has_left_before_its_reply(server, client):
+    client.mset({"big": "x" * 5_000_000, "precious": "v"})
+    leaving = RawClient(server)
+    group = ["SET a 1", *["GET big"] * 3, "SELECT 1", "SET b 1"]
+
+    leaving.send_lines(*group, "READWRITE", "DEL precious")
+    leaving.file.close()
+    leaving.sock.close()
+
+    eventually(lambda: client.exists("a") and len(server.service.clients) == 1, "it has left")
+    assert client.exists("precious")
+
+
 def test_client_blocked_in_the_selected_database_gets_its_element_first(server, client):
     worker = RawClient(server)
     worker.send_lines("SELECT 1", "BLPOP q 0")
@@ -170,6 +183,13 @@ def test_watch_fails_along_with_the_transaction_that_it_shares_a_request_with(
     [
         (["HSET big f " + "v" * 3000], "SET x 1; HGETALL big; SET x 2"),
         (["HSET big f " + "v" * 3000], "RENAME big new; HGETALL new; SET x 2"),
+        (["SADD s a"], "SET x 1; SRANDMEMBER s -1000; SET x 2"),
+        (["HSET h f v"], "SET x 1; HRANDFIELD h -1000; SET x 2"),
+        (["ZADD z 1 a"], "SET x 1; ZRANDMEMBER z -1000; SET x 2"),
+        (
+            ["SELECT 1", *(f"SET k{i} v" for i in range(40)), "SELECT 0"],
+            "SWAPDB 0 1; KEYS *; SET x 2",
+        ),
         ([], "SETRANGE s 5000 x; BITCOUNT s; SET x 2"),
         ([f"SET k{i} v" for i in range(40)], "SET x 1; KEYS *; SET x 2"),
     ],

@@ -143,7 +143,7 @@ def test_message_does_not_pass_a_subscription_that_waits_behind_its_own_connecti
 
 
 def test_connections_that_send_ahead_on_one_key_do_not_wait_for_each_other(clients, send, node):
-    """The clock stands still, so a cycle of places would never end."""
+    """The clock stands still, so a cycle of tickets would never end."""
     for _ in range(3):
         for client in clients:
             send(client, "INCR n")
@@ -184,7 +184,21 @@ def test_read_gives_up_waiting_for_a_write_that_hangs(clients, send, clock: Step
     other.expect("$-1")
 
 
-def test_no_place_outlives_its_commands(server, clients, send, node):
+def test_blocking_command_ends_if_its_client_has_left_while_it_waited(server, clients, send, node):
+    one, leaving, _ = clients
+    send(one, "INCR own")
+    send(one, "DEL q")
+    send(leaving, "BLPOP q 0")
+    leaving.file.close()
+    leaving.sock.close()
+    step_loop(server.service.node.loop)
+
+    node.let_go()
+
+    eventually(lambda: len(server.service.clients) == 2, "its connection is closed")
+
+
+def test_no_ticket_outlives_its_commands(server, clients, send, node):
     one, other, leaving = clients
     for client in clients:
         send(client, "INCR n")
@@ -197,4 +211,4 @@ def test_no_place_outlives_its_commands(server, clients, send, node):
     node.let_go()
 
     eventually(lambda: server.service.blocked, "the last command has begun")
-    eventually(lambda: not server.service.batch._order.places, "all places are gone")
+    eventually(lambda: not server.service.batch._order.tickets, "all tickets are gone")

@@ -104,8 +104,8 @@ def _batch_due_s(part, now_s: float) -> float:
         return now_s
     queues = (*part._write_queues, *part._read_queues)
     times_s = [queue.in_flight_since_s + batch.LATE_S for queue in queues if queue.requests]
-    for place, _ in order.waiting:
-        ahead = [each for each in place.earlier if not each.lets_pass(place.lane, now_s)]
+    for ticket, _ in order.waiting:
+        ahead = [each for each in ticket.earlier if not each.lets_pass(ticket.lane, now_s)]
         times_s.append(max((each.expires_s for each in ahead), default=now_s))
     return min(times_s, default=math.inf)
 
