@@ -47,31 +47,15 @@ class KnownFault(NamedTuple):
     reason: str
     # The fields of the outcome that differ.
     fields: Sequence[str]
-    # Whether the fault shows in every run. Its case then fails as soon as the fault is gone.
-    is_certain: bool = True
 
 
 ERROR_AT_CLOSE: Final = KnownFault(
     "kv-proxy answers a blocked command with LOADING when its client closes the connection",
     ["errors"],
 )
-LOST_REPLY: Final = KnownFault(
-    "a PUBLISH overtakes a SUBSCRIBE that came earlier on another connection, so a reply is lost",
-    ["results", "exit_codes"],
-)
-# These libraries subscribe to a reply's channel, and send the request without a confirmation.
-SHARED_SUBSCRIBER: Final = ("channels-pubsub", "redis-py", "redis-py-asyncio")
-SUBSCRIBER_FOR_EACH_CALL: Final = ("faststream-channel", "faststream-list", "faststream-stream")
 KNOWN_FAULTS: Final = {
     ("bullmq", "proxy"): ERROR_AT_CLOSE,
     ("bullmq", "pool"): ERROR_AT_CLOSE,
-    **{
-        (name, route): LOST_REPLY._replace(
-            is_certain=name in SHARED_SUBSCRIBER and route == "primary"
-        )
-        for name, route in CASES
-        if name in SHARED_SUBSCRIBER + SUBSCRIBER_FOR_EACH_CALL
-    },
 }
 
 
@@ -154,5 +138,5 @@ def test_library_behaves_as_with_redis(
     if fault := KNOWN_FAULTS.get((name, route)):
         excused = {field: getattr(with_redis, field) for field in fault.fields}
         assert outcome._replace(**excused) == with_redis, details
-        request.applymarker(pytest.mark.xfail(reason=fault.reason, strict=fault.is_certain))
+        request.applymarker(pytest.mark.xfail(reason=fault.reason, strict=True))
     assert outcome == with_redis, details
