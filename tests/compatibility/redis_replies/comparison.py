@@ -119,12 +119,12 @@ def _agree(request: Request, ours: bytes, theirs: bytes, queued: Sequence[Reques
     if _failed(ours) or _failed(theirs) or ours[:1] != theirs[:1]:
         return False
     if name == "EXEC" and queued:
-        replies = zip(queued, _elements(ours), _elements(theirs), strict=True)
+        replies = zip(queued, elements_of(ours), elements_of(theirs), strict=True)
         return all(_agree(*each) for each in replies)
     if name in _UNORDERED:
         return _sorted(ours, _UNORDERED[name]) == _sorted(theirs, _UNORDERED[name])
     if name in _SCANS:
-        (our_cursor, our_part), (their_cursor, their_part) = map(_elements, (ours, theirs))
+        (our_cursor, our_part), (their_cursor, their_part) = map(elements_of, (ours, theirs))
         is_whole = our_cursor == their_cursor == b"$1\r\n0\r\n"
         size = 1 if b"NOVALUES" in request.data.upper() else _SCANS[name]
         return not is_whole or _sorted(our_part, size) == _sorted(
@@ -135,13 +135,13 @@ def _agree(request: Request, ours: bytes, theirs: bytes, queued: Sequence[Reques
     if name in {"XPENDING", "XINFO"}:
         return _FIGURES.sub(b"", ours) == _FIGURES.sub(b"", theirs)
     if name in _DRAWS:
-        return ours[:1] == b"$" or len(_elements(ours)) == len(_elements(theirs))
+        return ours[:1] == b"$" or len(elements_of(ours)) == len(elements_of(theirs))
     return name == "XADD" and ours.count(b"-") == theirs.count(b"-")
 
 
 def _sorted(reply: bytes, size: int) -> list[list[bytes]]:
     """Split an array reply into groups of ``size`` elements, and sort the groups."""
-    elements = _elements(reply)
+    elements = elements_of(reply)
     return sorted(elements[at : at + size] for at in range(0, len(elements), size))
 
 
@@ -224,7 +224,7 @@ def _is_short_table(request: Request, ours: bytes, theirs: bytes) -> bool:
     if request.name != "COMMAND" or not ours[:1] == theirs[:1] == b"*":
         return False
     our_rows, their_rows = (
-        [_elements(row)[:7] for row in _elements(reply)] for reply in (ours, theirs)
+        [elements_of(row)[:7] for row in elements_of(reply)] for reply in (ours, theirs)
     )
     return our_rows == their_rows
 
@@ -258,7 +258,7 @@ INTENDED_DIFFERENCES: Final[Mapping[str, Callable[[Request, bytes, bytes], bool]
 # ---- Replies -----------------------------------------------------------------------------------
 
 
-def _elements(reply: bytes) -> list[bytes]:
+def elements_of(reply: bytes) -> list[bytes]:
     found = []
     at = reply.index(b"\r\n") + 2
     while at < len(reply):
