@@ -103,6 +103,7 @@ IN_CI: Final = {
     """,
     "G14: a rule holds on every request path": """
         cluster/request_paths
+        compatibility/redis_replies/test_mixes.py
     """,
     "G15: the status is never better than the truth": """
         kvstore/health

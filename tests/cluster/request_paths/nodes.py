@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from kvstore.errors import KVError
-from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.ports import find_free_ports
 from kvstore.protocol.replies import Reply
 from kvstore.settings.address import Address
@@ -26,6 +25,7 @@ from tests.support.processes.cluster import (
     eventually,
 )
 from tests.support.processes.proxy import ProxyProcess
+from tests.support.processes.route_switching_server import SCRIPT, RouteSwitches
 
 PASSWORD: Final = "a-long-password"
 REQUEST_BYTES_MAX: Final = 1024 * 1024
@@ -54,9 +54,11 @@ class Nodes:
 
     proxy_type = ProxyProcess
 
-    def __init__(self, *flags: str, server_script: Path = SERVER_SCRIPT) -> None:
+    def __init__(self, *flags: str, server_script: Path = SCRIPT) -> None:
+        """Another ``server_script`` must call ``install_switches`` too."""
         flags = *NO_ELECTIONS, *FLAGS, f"--http-port={find_free_ports(3)[0]}", *flags
         self.cluster = Cluster(*flags, server_script=server_script)
+        self.routes = RouteSwitches(self.cluster.directory)
 
     def __enter__(self) -> Self:
         self.cluster.__enter__()

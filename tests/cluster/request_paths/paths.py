@@ -11,7 +11,7 @@ import json
 import select
 import socket
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from itertools import chain, count
@@ -562,3 +562,32 @@ PROXY_PATHS: Final[Sequence[tuple[type[Proxy], str]]] = (
     (ProxyBlocking, PRIMARY),
     (ProxyBlocking, SECONDARY),
 )
+
+_PATHS_OF_THE_EVENT_LOOP: Final = [
+    row for row in (*REQUEST_PATHS, *PROXY_PATHS) if row[0] is not Http
+]
+# For each key of ``ROUTES_OFF``, some paths whose requests must then take another route.
+# ``test_routes.py`` checks that they do.
+DIVERTED_PATHS: Final[Mapping[str, Sequence[tuple[type[BasicPath], str]]]] = {
+    "no-FAST_PATH": (
+        *((BasicPath, PRIMARY), (BasicPath, SECONDARY), (Pipelined, PRIMARY)),
+        *((Once, SECONDARY), (Proxy, PRIMARY)),
+    ),
+    "no-SIMPLE": (
+        (Mixed, PRIMARY),
+        (Mixed, SECONDARY),
+        (BulkTransactions, PRIMARY),
+        (PlainText, PRIMARY),
+    ),
+    "no-ADMITTED": (
+        *((Transaction, PRIMARY), (Queued, SECONDARY), (Script, PRIMARY), (Blocking, PRIMARY)),
+        *((ScriptsTogether, SECONDARY), (OnceMixed, SECONDARY), (ProxyTransaction, PRIMARY)),
+    ),
+    "no-LOCAL": ((Queued, PRIMARY), (Queued, SECONDARY), (ProxyQueued, SECONDARY)),
+    "only-THREAD": _PATHS_OF_THE_EVENT_LOOP,
+}
+
+
+def case_id(kind: type[BasicPath], role: str, switch: str = "") -> str:
+    """Return the id of a test's case. ``switch`` is a key of ``ROUTES_OFF``."""
+    return "-".join(filter(None, (kind.__name__, role, switch)))

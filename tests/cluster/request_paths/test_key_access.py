@@ -3,29 +3,35 @@
 Nodes sample and exchange accesses on timers, so these tests run on the simulator.
 """
 
+from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from functools import cache, partial
+from itertools import product
 
 import pytest
 
+from kvstore.node.execution import routing
 from kvstore.settings.address import Address
 from tests.cluster.request_paths.nodes import FLAGS, Nodes, fresh, soon
 from tests.cluster.request_paths.paths import (
+    DIVERTED_PATHS,
     LIBRARY,
     PRIMARY,
     PROXY_PATHS,
     REQUEST_PATHS,
     BasicPath,
+    case_id,
 )
 from tests.simulated.whole_system.cluster import HTTP_PORT, Cluster
 from tests.simulated.whole_system.proxy_process import SimulatedProxy
 from tests.simulated.whole_system.simulated import Simulator, simulator  # noqa: F401
 from tests.support.processes.cluster import RespConnection
+from tests.support.processes.route_switching_server import ALL_ROUTES_ON, DECIDERS, ROUTES_OFF
 from tests.support.simulated_cells import failure_of, report
 
 pytestmark = pytest.mark.proof
 
-PATHS = {f"{kind.__name__}-{role}": (kind, role) for kind, role in (*REQUEST_PATHS, *PROXY_PATHS)}
+PATHS = {ALL_ROUTES_ON: (*REQUEST_PATHS, *PROXY_PATHS), **DIVERTED_PATHS}
 UNUSED_KEY = "own:unused"
 
 
@@ -106,16 +112,18 @@ RULES = {
 }
 
 
-def paths_for(rule: str) -> list[str]:
-    return [
-        name
-        for name, (kind, _) in PATHS.items()
+def paths_for(rule: str, switch: str) -> dict[str, tuple[type[BasicPath], str]]:
+    return {
+        case_id(kind, role, switch): (kind, role)
+        for kind, role in PATHS[switch]
         if not (rule == "no touch" and "CLIENT NO-TOUCH ON" in kind.lacks)
-    ]
+    }
 
 
-def play(rule: str) -> dict[str, str]:
+def play(rule: str, switch: str) -> dict[str, str]:
     """Check one rule on each path in the simulator, and return the failure text by path."""
+    for route in ROUTES_OFF[switch]:  # All simulated nodes share the module, and end with it.
+        setattr(routing, DECIDERS[route], lambda *_: None)
     nodes = SimulatedNodes()
     nodes.ask("FUNCTION", "LOAD", LIBRARY)
     nodes.ask("SET", UNUSED_KEY, "1")
@@ -124,7 +132,7 @@ def play(rule: str) -> dict[str, str]:
         with closing(kind(nodes, nodes.primary if role == PRIMARY else nodes.secondary)) as path:
             RULES[rule](nodes, path)
 
-    return {name: failure_of(partial(check, *PATHS[name])) for name in paths_for(rule)}
+    return {name: failure_of(partial(check, *row)) for name, row in paths_for(rule, switch).items()}
 
 
 @pytest.fixture(scope="module")
@@ -132,6 +140,16 @@ def failures(simulator: Simulator):  # noqa: F811
     return cache(partial(simulator.run, play))
 
 
-@pytest.mark.parametrize(("rule", "path"), [(r, path) for r in RULES for path in paths_for(r)])
-def test_lru_and_lfu_track_key_access_on_every_request_path(failures, rule: str, path: str) -> None:
-    report(failures(rule)[path])
+def list_cases() -> Iterator[object]:
+    for rule, switch in product(RULES, PATHS):
+        # Each switch needs a simulation of its own, which takes seconds.
+        marks = () if switch == ALL_ROUTES_ON else pytest.mark.exhaustive
+        for path in paths_for(rule, switch):
+            yield pytest.param(rule, switch, path, marks=marks, id=f"{rule}-{path}")
+
+
+@pytest.mark.parametrize(("rule", "switch", "path"), [*list_cases()])
+def test_lru_and_lfu_track_key_access_on_every_request_path(
+    failures, rule: str, switch: str, path: str
+) -> None:
+    report(failures(rule, switch)[path])

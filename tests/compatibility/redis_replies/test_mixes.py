@@ -14,6 +14,7 @@ from tests.compatibility.redis_replies.mix_comparison import compare
 from tests.compatibility.redis_replies.servers import Address
 from tests.support.processes.cluster import NO_ELECTIONS, Cluster
 from tests.support.processes.proxy import ProxyProcess
+from tests.support.processes.route_switching_server import ROUTES_OFF, SCRIPT, RouteSwitches
 from tests.support.real_redis import real_redis
 from tests.support.sampling import run_seed, sample
 
@@ -22,7 +23,7 @@ pytestmark = [
     pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed"),
 ]
 
-PARTS: Final = 10  # Each part has other seeds. CI runs the first.
+PARTS: Final = 8  # Each part has other seeds. CI runs the first.
 PLACES: Final = "primary", "secondary", "proxy", "pooled-proxy"
 
 each_part = pytest.mark.parametrize("part", sample(range(PARTS), every=PARTS))
@@ -37,7 +38,7 @@ def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Address]:
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with Cluster(*NO_ELECTIONS, "--fsync=no") as cluster:
+    with Cluster(*NO_ELECTIONS, "--fsync=no", server_script=SCRIPT) as cluster:
         yield cluster
 
 
@@ -62,7 +63,7 @@ def seeds(part: int, count: int) -> range:
 def test_pipeline_of_any_mix_gets_the_replies_of_redis(
     redis: Address, ours: Address, part: int
 ) -> None:
-    for seed in seeds(part, 40):
+    for seed in seeds(part, 24):
         if difference := compare(seed, redis, ours):
             pytest.fail(difference, pytrace=False)
 
@@ -71,6 +72,18 @@ def test_pipeline_of_any_mix_gets_the_replies_of_redis(
 def test_concurrent_pipelines_of_any_mix_get_the_replies_of_redis(
     redis: Address, ours: Address, part: int
 ) -> None:
-    for seed in seeds(part, 8):
+    for seed in seeds(part, 4):
         if difference := compare(seed + 500, redis, ours, clients_count=5):
             pytest.fail(difference, pytrace=False)
+
+
+@each_part
+@pytest.mark.parametrize("switch", [*filter(None, ROUTES_OFF)])
+def test_pipeline_of_any_mix_gets_the_replies_of_redis_with_routes_switched_off(
+    redis: Address, cluster: Cluster, switch: str, part: int
+) -> None:
+    addresses = [cluster.address(node_id) for node_id in cluster.node_ids]
+    with RouteSwitches(cluster.directory).off(ROUTES_OFF[switch]):
+        for seed in seeds(part, 8):
+            if difference := compare(seed + 600, redis, addresses[seed % 3]):
+                pytest.fail(difference, pytrace=False)

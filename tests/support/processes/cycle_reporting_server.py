@@ -44,4 +44,7 @@ if __name__ == "__main__":
     threading.Thread(target=report_on_signal, name="garbage-reporter", daemon=True).start()
     signal.pthread_sigmask(signal.SIG_SETMASK, {*unchanged, SIGNAL})
     sys.path[0] = str(SCRIPT.parents[3])
+    from tests.support.processes.route_switching_server import install_switches
+
+    install_switches()
     runpy.run_module("kv_store_server", run_name="__main__")

@@ -19,6 +19,9 @@ if __name__ == "__main__":
     end = source.index("\n)\n", source.index("\nCONDITIONS: ")) + 1
     sys.modules[spec.name] = module = module_from_spec(spec)
     exec(source[:end] + ROW + source[end:], vars(module))
+    from tests.support.processes.route_switching_server import install_switches
+
+    install_switches()
     from kv_store_server import main
 
     sys.exit(main())
