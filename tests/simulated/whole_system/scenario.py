@@ -44,6 +44,7 @@ from tests.simulated.whole_system.workloads.handoffs import Handoffs
 from tests.simulated.whole_system.workloads.jobs import Jobs, Workers
 from tests.simulated.whole_system.workloads.locks import Locks
 from tests.simulated.whole_system.workloads.mirrors import Caches, Replicas, StreamReaders, Watchers
+from tests.simulated.whole_system.workloads.mixes import Mixes
 from tests.simulated.whole_system.workloads.orders import Orders
 from tests.simulated.whole_system.workloads.pools import Threads, Visitors
 from tests.simulated.whole_system.workloads.races import Races
@@ -57,7 +58,7 @@ _FIRST_WORKLOADS = (
     Locks,
 )
 # Add new workloads at the end, so that existing seeds keep their other workloads and faults.
-_LAST_WORKLOADS = Threads, Workers, Visitors, Races
+_LAST_WORKLOADS = Threads, Workers, Visitors, Races, Mixes
 WORKLOADS = *_FIRST_WORKLOADS, *_LAST_WORKLOADS
 # Seeds divisible by this number get a full run, and the others a brief one.
 FULL_EVERY = 4

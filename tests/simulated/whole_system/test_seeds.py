@@ -65,6 +65,7 @@ CI_SEEDS = {
     202: "visitors,hang,kill,hang,hang,partition,hang",
     35: "threads,workers,visitors,kill,hang",  # The proxies have no pool.
     103: "races,kill,hang,lag-beyond-the-log",
+    9: "mixes,kill,hang,dropped-connections,failovers,partition",
 }
 # For each planted bug: the CI seed that catches it, and the check that fails.
 CATCHES = {
