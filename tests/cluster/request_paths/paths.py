@@ -583,6 +583,8 @@ DIVERTED_PATHS: Final[Mapping[str, Sequence[tuple[type[BasicPath], str]]]] = {
         *((Transaction, PRIMARY), (Queued, SECONDARY), (Script, PRIMARY), (Blocking, PRIMARY)),
         *((ScriptsTogether, SECONDARY), (OnceMixed, SECONDARY), (ProxyTransaction, PRIMARY)),
     ),
+    # No path subscribes, but the listeners of some rules do.
+    "no-SUBSCRIPTION": ((BasicPath, PRIMARY), (BasicPath, SECONDARY)),
     "no-LOCAL": ((Queued, PRIMARY), (Queued, SECONDARY), (ProxyQueued, SECONDARY)),
     "only-THREAD": _PATHS_OF_THE_EVENT_LOOP,
 }

@@ -28,8 +28,9 @@ def test_path_takes_its_route_unless_that_is_switched_off(
 
     def routes_of_a_write(routes_off: set[str]) -> set[str]:
         path.feed(key)
+        args = ("SUBSCRIBE", fresh()) if routes == {"SUBSCRIPTION"} else path.writing(key)
         with nodes.routes.off(routes_off):
-            assert not isinstance(path.execute(*path.writing(key)), KVError)
+            assert not isinstance(path.execute(*args), KVError)
             return nodes.routes.taken()
 
     # A client's thread that is still awake reads the next request itself, without any routing.

@@ -19,6 +19,7 @@ DECIDERS: Final = {
     "FAST_PATH": "_fast_path",
     "SIMPLE": "_take_simple",
     "ADMITTED": "_take_admitted",
+    "SUBSCRIPTION": "_take_subscriptions",
     "LOCAL": "_can_answer_at_once",
 }
 _ROUTES: Final = *DECIDERS, "THREAD"
