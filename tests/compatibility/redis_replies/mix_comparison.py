@@ -165,7 +165,8 @@ def _reply_difference(wanted: Sequence[tuple[Args, list[bytes]]], found: Sequenc
     for number, (args, all_theirs) in enumerate(wanted, 1):
         theirs = [reply for reply in all_theirs if not _MESSAGE.match(reply)]
         ours = [next(replies, b"(no reply)") for _ in theirs]
-        if b"are allowed in this context" in theirs[0] and ours[0].startswith(b"-ERR"):
+        both = ours[0] + theirs[0]
+        if ours[0][:1] == theirs[0][:1] == b"-" and b"are allowed in this context" in both:
             continue  # Both have refused a subscriber's command, but the wording may differ.
         if _comparable_replies(args, ours, queued) != _comparable_replies(args, theirs, queued):
             return _contrast(f"command {number}, {_show(args)}", ours, theirs)

@@ -43,16 +43,21 @@ def generate(random: Random, client: int) -> list[Args]:
 
 def without_known_differences(commands: Iterable[Args]) -> list[Args]:
     """Leave out the commands whose effect is known to differ from Redis."""
-    kept, is_queued, called_shas = [], False, set()
+    kept, is_queued = [], False
+    called_shas, queued_args = set(), set()
     for args in commands:
         # Inside MULTI, this store refuses a subscription, and queues an unknown subcommand.
         if is_queued and (args[0] in SUBSCRIPTIONS or args == ("CLIENT", "NOSUCH")):
             continue
-        # An EVALSHA may find a script that only a later EVAL of its pipeline brings.
-        if args[0] == "EVAL" and args[1] not in SCRIPTS and _sha(str(args[1])) in called_shas:
+        # EVALSHA may find a script that only a later EVAL of its pipeline brings. Inside MULTI,
+        # all commands may find a script that only a later command brings.
+        code = args[1] if args[0] == "EVAL" else args[2] if args[:2] == ("SCRIPT", "LOAD") else ""
+        sha = _sha(str(code)) if code and code not in SCRIPTS else None
+        if sha in queued_args or (args[0] == "EVAL" and sha in called_shas):
             continue
         if args[0] == "EVALSHA":
             called_shas.add(args[1])
+        queued_args = {*queued_args, *args} if is_queued else set()
         kept.append(args)
         is_queued = args == ("MULTI",) or (is_queued and args not in (("EXEC",), ("DISCARD",)))
     return kept
