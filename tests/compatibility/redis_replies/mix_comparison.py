@@ -246,6 +246,7 @@ def _shrink(case: Case, difference: str, redis: Address, ours: Address) -> tuple
 
     if not (try_instead(case._replace(pieces_seed=None)) or try_instead(case)):
         return case, f"{difference}\n  A second run, without other clients, did not show it."
+    try_instead(case._replace(commands=case.commands[: _end_of(case, difference)]))
     size = len(case.commands)
     while size := size // 2:
         for start in reversed(range(0, len(case.commands), size)):
@@ -254,10 +255,15 @@ def _shrink(case: Case, difference: str, redis: Address, ours: Address) -> tuple
     return case, difference
 
 
+def _end_of(case: Case, difference: str) -> int:
+    """Return the number of commands up to and including the one whose reply differs."""
+    return int(at[1]) if (at := re.match(r"  command (\d+)", difference)) else len(case.commands)
+
+
 def _describe(case: Case, difference: str) -> str:
     sent = "whole" if case.pieces_seed is None else "in pieces"
     lines = [f"  {number:4} {_show(args)}" for number, args in enumerate(case.commands, 1)]
-    end = int(at[1]) if (at := re.match(r"  command (\d+)", difference)) else len(lines)
+    end = _end_of(case, difference)
     shown = lines[max(0, end - _SHOWN_COMMANDS_MAX) : end + _SHOWN_COMMANDS_MAX // 4]
     title = f"client {case.client}, RESP{case.protocol}, {len(lines)} commands, sent {sent}"
     return "\n".join([title, *shown, difference])

@@ -44,11 +44,18 @@ def generate(random: Random, client: int) -> list[Args]:
 def without_known_differences(commands: Iterable[Args]) -> list[Args]:
     """Leave out the commands whose effect is known to differ from Redis."""
     kept, is_queued = [], False
-    called_shas, queued_args = set(), set()
+    called_shas, queued_args, subscribed_by = set(), set(), set()
     for args in commands:
         # Inside MULTI, this store refuses a subscription, and queues an unknown subcommand.
         if is_queued and (args[0] in SUBSCRIPTIONS or args == ("CLIENT", "NOSUCH")):
             continue
+        # Redis 7.0 puts a client's message to itself in the middle of the reply to EXEC.
+        if is_queued and subscribed_by and args[0] == "PUBLISH":
+            continue
+        if args[0] in ("SUBSCRIBE", "PSUBSCRIBE"):
+            subscribed_by.add(args[0])
+        elif args in (("UNSUBSCRIBE",), ("PUNSUBSCRIBE",)):
+            subscribed_by.discard(str(args[0]).replace("UN", ""))
         # EVALSHA may find a script that only a later EVAL of its pipeline brings. Inside MULTI,
         # all commands may find a script that only a later command brings.
         code = args[1] if args[0] == "EVAL" else args[2] if args[:2] == ("SCRIPT", "LOAD") else ""
