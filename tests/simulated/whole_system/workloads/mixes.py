@@ -99,7 +99,8 @@ class Generator:
 
     def _watch(self) -> Iterator[Command]:
         yield "WATCH", self._rng.choice((self._text, self._list))
-        yield from self._some((self._get, self._read, *self._single_steps), 0, 1, 3)
+        reads, writes = (self._get, self._read), (self._set, self._push)
+        yield from self._some(self._rng.choice((reads, writes, self._single_steps)), 0, 1, 3)
         if self._rng.random() < 0.15:
             yield ("UNWATCH",)
         yield from self._transaction()
