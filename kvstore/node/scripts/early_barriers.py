@@ -28,7 +28,9 @@ class EarlyBarrier:
 
     def _finish(self, result: PendingRequest) -> None:
         with self._lock:
-            self._result, on_done = result, self._on_done
+            # ``result`` refers back to this object. Drop the callback, or that reference cycle would
+            # keep the scripts' arguments in memory.
+            self._result, on_done, self._on_done = result, self._on_done, None
         if on_done is not None:
             on_done(result)
 
