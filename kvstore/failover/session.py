@@ -4,6 +4,7 @@
 numbered groups called *batches*. The cluster recognizes a retry by its batch number.
 
 Rule 1: one batch is in flight at a time. Requests that the caller sends meanwhile are queued.
+Only subscription commands may join a batch that is in flight: see ``extend_batch``.
 
 Rule 2: a request is kept until its reply is read, so that it can be resent to another node.
 
@@ -73,6 +74,8 @@ ID_LIMIT: Final = 2**62
 # When a blocking request is resent, the time that it has already waited is deducted from its
 # timeout. A wait shorter than this is ignored.
 _TIMEOUT_PRECISION_S: Final = 0.01
+# A longer request does not join a batch in flight, so that the batch's size stays bounded.
+_JOINING_BYTES_MAX: Final = SESSION_BATCH_FULL_BYTES // SESSION_BATCH_REQUESTS_MAX
 
 HELLO: Final = pack(b"ONCE", b"HELLO")
 _QUIT: Final = pack(b"QUIT")
@@ -405,6 +408,21 @@ class Session:
         self.may_have_written, self.writer_token = True, self.token
         self.batch_count += 1
         return b"".join([_BATCH % (self._id, self._number, len(pieces)), *pieces])
+
+    def extend_batch(self, count_max: int = SESSION_BATCH_REQUESTS_MAX) -> bytes:
+        """Add up to ``count_max`` queued requests to the batch in flight, and return their bytes.
+
+        Call this only if all unanswered requests are subscription commands or PINGs. They are safe
+        to repeat, so their batch has no header that would fix its length.
+        """
+        assert not self._has_header
+        pieces: list[bytes] = []
+        for _ in range(min(count_max, SESSION_BATCH_REQUESTS_MAX - len(self.in_flight))):
+            if not self.queued or len(self.queued[0][1]) > _JOINING_BYTES_MAX:
+                break
+            self.in_flight.append(request := self.queued.popleft())
+            pieces.append(request[1])
+        return b"".join(pieces)
 
     def _fence(self, abandoned: dict[int, int]) -> bytes:
         """Return an ONCE FENCE command, and record it as in flight.

@@ -29,7 +29,7 @@ class Role(Enum):
 class Pushes:
     """The pushes of one connection.
 
-    While SUBSCRIBE and the like are in flight, no request of another kind may be.
+    While SUBSCRIBE and the like are in flight, no other request but PING may be.
     """
 
     def __init__(self, subscriptions: Subscriptions) -> None:
@@ -43,7 +43,7 @@ class Pushes:
 
     @property
     def _command(self) -> bytes:
-        """The first subscribing command in flight, in lower case, or b""."""
+        """The first subscribing command in flight, or a PING among them, in lower case, or b""."""
         unanswered = self._subscriptions.unanswered
         return unanswered[0][0].lower() if unanswered else b""
 

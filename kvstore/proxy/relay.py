@@ -138,7 +138,8 @@ class Relay:
         If ``edit_reply`` is given, the application gets ``edit_reply(reply)`` instead of the reply.
         """
         self._edit_reply = edit_reply
-        if requests[0][0] in STREAMING:
+        # A PING among subscription commands is listed too, so that its reply is not taken for theirs.
+        if requests[0][0] in STREAMING or self._session.subscriptions.unanswered:
             self.pushes = self.pushes or Pushes(self._session.subscriptions)
             self._session.subscriptions.unanswered += requests
 

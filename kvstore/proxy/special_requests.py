@@ -2,14 +2,23 @@
 
 Such a request waits until all earlier requests are answered, and is then the only one in flight. So
 the proxy knows the connection's exact state, and never has to reorder replies. Consecutive
-SUBSCRIBEs and UNSUBSCRIBEs are sent together, so that they share a commit.
+SUBSCRIBEs and UNSUBSCRIBEs, with any PINGs between them, do not wait for each other. So they share
+commits, and other clients' requests do not overtake them.
 """
 
 import math
 from collections import deque
 from typing import Final
 
-from kvstore.failover.commands import STREAMING, SUBSCRIBING, Request, first_argument, pack, unpack
+from kvstore.failover.commands import (
+    STREAMING,
+    SUBSCRIBING,
+    Request,
+    first_argument,
+    pack,
+    parse_names,
+    unpack,
+)
 from kvstore.failover.connection_state import ABORTS_TRANSACTION
 from kvstore.proxy.relay import ReplyEditor
 from kvstore.proxy.reply_scanner import ERROR, encode_error
@@ -28,8 +37,12 @@ _REFUSALS: Final = {
     },
 }
 MAY_BE_SPECIAL: Final = STREAMING | {b"CLIENT", b"RESET", b"QUIT", *_REFUSALS}
-# The subcommands of CLIENT that libraries pipeline on every new connection. They need no change.
-_HANDSHAKE_SUBCOMMANDS: Final = b"setinfo", b"maint_notifications"
+# The subcommands of CLIENT that need no change, and so are pipelined like any other request.
+_ORDINARY_SUBCOMMANDS: Final = parse_names(
+    "caching getname getredir info maint_notifications setinfo setname trackinginfo"
+)
+# The commands that may be in flight together with a SUBSCRIBE or an UNSUBSCRIBE.
+_AMONG_SUBSCRIPTIONS: Final = SUBSCRIBING | {b"PING"}
 # For each mode of CLIENT REPLY, how many of the following replies are suppressed.
 _REPLY_MODES: Final = {b"ON": 0, b"SKIP": 1, b"OFF": math.inf}
 _REPLY_ON: Final[Request] = b"CLIENT", pack(b"CLIENT", b"REPLY", b"ON")
@@ -46,7 +59,7 @@ _BEFORE_ID: Final = {
 def is_special(request: Request) -> bool:
     name, data = request
     if name == b"CLIENT":
-        return first_argument(data) not in _HANDSHAKE_SUBCOMMANDS
+        return first_argument(data) not in _ORDINARY_SUBCOMMANDS
     return name in MAY_BE_SPECIAL
 
 
@@ -98,16 +111,21 @@ class SpecialRequests:
     def send_subscriptions(self, backlog: deque[Request]) -> int:
         """Take and send the leading SUBSCRIBEs and UNSUBSCRIBEs. Return how many those were.
 
-        They need not wait for earlier requests of their kind. Nothing is taken while another
-        request is unanswered, before the login, or under CLIENT REPLY OFF or SKIP.
+        They need not wait for earlier requests of their kind, and the PINGs that follow them go
+        along. Nothing is taken while another request is unanswered, before the login, or under
+        CLIENT REPLY OFF or SKIP.
         """
         upstream, session = self._upstream, self._upstream.session
-        due = session.queued or session.in_flight
+        if session.awaits_reply:
+            unanswered = session.subscriptions.unanswered
+            may_send = bool(unanswered) and unanswered[-1][0] in _AMONG_SUBSCRIPTIONS
+        else:
+            may_send = backlog[0][0] in SUBSCRIBING
         is_silenced = self._replies_to_drop or upstream.relay.drops_replies
-        if is_silenced or not session.is_logged_in or (due and due[-1][0] not in SUBSCRIBING):
+        if is_silenced or not (may_send and session.is_logged_in):
             return 0
         requests: list[Request] = []
-        while backlog and backlog[0][0] in SUBSCRIBING:
+        while backlog and backlog[0][0] in _AMONG_SUBSCRIPTIONS:
             requests.append(backlog.popleft())
         if requests:
             self.is_exclusive = True
