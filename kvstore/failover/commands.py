@@ -155,7 +155,7 @@ def pack(*arguments: bytes) -> bytes:
     return b"*%d\r\n%b" % (len(arguments), b"".join(bulks))
 
 
-_UP_TO_FIRST_ARGUMENT: Final = re.compile(rb"\*\d+\r\n\$\d+\r\n[^\r]*\r\n\$(\d+)\r\n")
+UP_TO_FIRST_ARGUMENT: Final = re.compile(rb"\*\d+\r\n\$\d+\r\n[^\r]*\r\n\$(\d+)\r\n")
 
 
 def unpack(request: bytes) -> list[bytes]:
@@ -165,7 +165,7 @@ def unpack(request: bytes) -> list[bytes]:
 
 def first_argument(request: bytes) -> bytes:
     """Return the first argument, such as a subcommand or SHA-1, in lower case, or else b""."""
-    head = _UP_TO_FIRST_ARGUMENT.match(request)
+    head = UP_TO_FIRST_ARGUMENT.match(request)
     return request[head.end() : head.end() + int(head[1])].lower() if head else b""
 
 

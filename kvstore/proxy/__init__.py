@@ -21,6 +21,9 @@ a client disconnects with a write in flight, the *write barrier* holds back late
 that write is answered or cancelled. If it was executed, the copy that the library sends next is
 refused. If the element of a blocking pop does not reach its client, the proxy puts it back.
 
+A request that has to wait in the proxy keeps its place among the requests of other clients. For
+example, a PUBLISH is held back until an earlier SUBSCRIBE has been sent to the node.
+
 With ``--pool``, clients borrow their connections to nodes, so that far fewer connections have to
 move after a failure (ADR 67). ``pool.py`` explains that.
 
@@ -41,6 +44,8 @@ In reading order:
 - ``special_requests.py``, ``pushes.py`` and ``pops.py`` handle the requests that cannot
   simply be passed on. ``write_barrier.py`` orders the writes of clients that have left.
   ``sent_writes.py`` and ``abandoned_writes.py`` refuse the copies of those writes.
+- ``arrival_order.py`` orders the requests of different clients, by the keys that
+  ``request_keys.py`` finds.
 - ``server.py`` listens and stops, and ``shared.py`` has the state that all connections share.
 
 The proxy imports only the standard library and the modules that ``packaging/client`` ships.

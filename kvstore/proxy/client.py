@@ -136,6 +136,8 @@ class ProxyClient(asyncio.Protocol):
             keep_alive(self._socket, shared.dead_host_s)
         make_upstream = Upstream if shared.pool is None else PooledUpstream
         self.upstream = make_upstream(shared, self, remote_address)
+        self._sender = self.upstream.sender
+        self._sender.open(self._backlog, self.upstream.send)
         self._special = SpecialRequests(self._shared, self.upstream)
         self._writer = OrderedWriter(self._shared, self.upstream)
         self._sent_writes = SentWrites(shared, self.upstream.session, self.upstream.relay)
@@ -160,7 +162,13 @@ class ProxyClient(asyncio.Protocol):
             requests = short_requests(data) if self._is_ordinary else None
             if requests and MAY_BE_SPECIAL.isdisjoint(map(_NAME, requests)):
                 self._shared.counters.requests += len(requests)
-                upstream.send(requests)
+                if self._shared.arrival_order.leading:
+                    self._sender.add(requests)
+                    upstream.send(requests)
+                else:
+                    upstream.send(requests)
+                    if session.queued:
+                        self._sender.add(requests)
                 return
         else:
             self._sent_writes.on_more_input()
@@ -174,7 +182,11 @@ class ProxyClient(asyncio.Protocol):
         return bool(self._input or self._backlog or self._scanner.has_rest)
 
     def must_wait(self) -> bool:
-        return self._writer.must_wait()
+        if self._writer.must_wait():
+            # The barrier may let a later client go first, and then wait for that client.
+            self._sender.step_aside()
+            return True
+        return self._sender.is_held
 
     def _advance(self) -> None:
         """Send as many requests as possible. Finish a close if nothing is left to answer."""
@@ -224,8 +236,10 @@ class ProxyClient(asyncio.Protocol):
             self._shared.counters.requests += 1
             reply = self._special.execute(request)
             (self._finish if request[0] == b"QUIT" else self._write)(reply)
+            self._sender.on_sent()
         else:
-            return False
+            # Parse ahead, so that other clients' requests do not overtake those in the input.
+            return bool(self._input) and self._queued_bytes < INPUT_BYTES_MAX and self._parse()
         return True
 
     def _is_between_replies(self) -> bool:
@@ -241,7 +255,7 @@ class ProxyClient(asyncio.Protocol):
         return not upstream.session.is_logged_in or self._special.is_exclusive
 
     def _parse(self) -> bool:
-        if not self.upstream.session.queued:
+        if not (self.upstream.session.queued or self._backlog):
             self._queued_bytes = 0
         if self._scanner.error is not None:
             return False
@@ -258,7 +272,10 @@ class ProxyClient(asyncio.Protocol):
         self._count_input(-len(data) - _CHUNK_BYTES)
         requests = self._scanner.feed(data)
         self._queued_bytes += len(data) + _CHUNK_BYTES * len(requests)
+        self._sender.add(requests)
         self._backlog += requests
+        if self._writer.held_s is not None:
+            self._sender.step_aside()
         return True
 
     def _request_limit_bytes(self) -> int:
@@ -360,6 +377,7 @@ class ProxyClient(asyncio.Protocol):
     def pause_writing(self) -> None:
         self._is_output_full, self._is_ordinary = True, False
         self._watch()
+        self._sender.step_aside()
         self.upstream.set_reading(False)
         if self._state is not FINISHED:
             self._regulate_reading()

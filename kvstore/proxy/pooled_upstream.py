@@ -178,7 +178,7 @@ class PooledUpstream(Upstream):
         if self._is_ready and (self._may_have_new_profile or not self._is_checked):
             self._prepare_batch()
         Upstream._send_batch(self)
-        # At the write barrier, the client waits for another one, which may need this connection.
+        # If the client has to wait for another one, that one may need this connection.
         if self.session.queued and self._can_return_connection() and self._caller.must_wait():
             self._file_connection()
             self._give_to_spare()
@@ -506,8 +506,9 @@ class PooledUpstream(Upstream):
         self._on_sent()
         queue = group.workers if self._is_worker else group.waiters
         self._waiter_in, self._wait, queue[self] = group, self._outage, None
-        # A client whose node has failed has waited longer than those that had no connection.
-        if self._outage is not None and queue is group.waiters:
+        # A client whose node has failed has waited longer than those that had no connection. So has
+        # one that gave up its connection to let an earlier request go first.
+        if (self._outage is not None or self.sender.was_held) and queue is group.waiters:
             queue.move_to_end(self, last=False)
         self._pool.activate(group)
         self._pool.serve(group)

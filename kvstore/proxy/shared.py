@@ -14,6 +14,7 @@ from kvstore.failover.link import FailoverOptions
 from kvstore.failover.nodes import KnownNode
 from kvstore.failover.session import Session
 from kvstore.proxy.abandoned_writes import AbandonedWrites
+from kvstore.proxy.arrival_order import ArrivalOrder
 from kvstore.proxy.greeting import DEAD_HOST_S
 from kvstore.proxy.node_socket import Connector, NodeSocket
 from kvstore.proxy.pool import Pool
@@ -73,6 +74,7 @@ class Shared:
     dead_host_s: int = DEAD_HOST_S
     input_bytes: int = 0  # the unparsed input of all clients
     pool: Pool | None = None  # with --pool
+    arrival_order: ArrivalOrder = field(default_factory=ArrivalOrder)
     watched: WatchList = field(default_factory=WatchList)
     # The sessions of all clients that are connected to a node. The dict is used as an ordered set.
     ready_sessions: dict[Session, None] = field(default_factory=dict)
