@@ -26,7 +26,7 @@ client's request arrives.
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Sized
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from operator import itemgetter
 from typing import Final
 
@@ -49,6 +49,7 @@ HOLD_S_MAX: Final = 0.25
 _WRITERS_MAX: Final = 3
 _NAME: Final = itemgetter(0)  # gets the command name of a request
 _BEFORE_ALL_WRITES: Final = STREAMING | parse_names("FLUSHALL FLUSHDB SWAPDB")
+_HANDSHAKE: Final = parse_names("AUTH CLIENT HELLO SELECT")
 _ONLY_FOLLOWING: Final = NON_WRITING - STREAMING - {b"CLIENT"}  # nothing has to follow these
 
 # A key, or None, which stands for "all writes".
@@ -66,12 +67,14 @@ class _Arrival:
         "predecessors",
         "requests",
         "sender",
+        "start",
         "time_s",
     )
 
     def __init__(self, sender: Sender, requests: list[Request], end: int) -> None:
         self.sender, self.requests, self.time_s = sender, requests, now_s()
-        self.end = end  # the sender's count of received requests, including these
+        # The positions among all requests of the sender. ``start`` may leave out a handshake.
+        self.start, self.end = end - len(requests), end
         self.changed: set[_Key] | None = None  # what it writes; None until its keys are parsed
         self.predecessors: dict[_Arrival, None] = {}
         self.is_followed = False  # whether it is a predecessor of another arrival
@@ -122,6 +125,10 @@ class ArrivalOrder:
                     if earlier.sender is not arrival.sender:
                         earlier.is_followed = True
                         arrival.predecessors[earlier] = None
+        # A handshake need not wait. Otherwise new clients would log in one after the other.
+        if arrival.predecessors:
+            names = map(_NAME, arrival.requests)
+            arrival.start += len([*takewhile(_HANDSHAKE.__contains__, names)])
 
     def release(self, senders: Iterable[Sender]) -> None:
         """Let held clients try again. They may release others, so this loops and does not recurse."""
@@ -207,7 +214,7 @@ class Sender:
             return SESSION_BATCH_REQUESTS_MAX
         sent_count, is_followed = self._received_count - self._unsent_count, False
         for arrival in self._arrivals:
-            count = arrival.end - len(arrival.requests) - sent_count  # the requests before it
+            count = arrival.start - sent_count  # how many requests are before it
             if count >= min(len(self.session.queued), SESSION_BATCH_REQUESTS_MAX):
                 break
             for earlier in filter(self._order.leading.__contains__, arrival.predecessors):

@@ -284,7 +284,7 @@ def test_timed_out_write_never_overwrites_a_later_write_despite_link_failures(
 # A library retries a whole pipeline if any of its requests gets LOADING or a disconnect.
 READ_FIRST: Final = Scenario("read-first", [[Call("GET log", "$-1"), _APPEND]])
 IN_STEPS: Final = Scenario(  # the proxy forwards these commands one at a time
-    "in-steps", [[_APPEND, Call("CLIENT SETNAME a", "+OK"), Call("APPEND log b", ":2", "b")]]
+    "in-steps", [[_APPEND, Call("CLIENT REPLY ON", "+OK"), Call("APPEND log b", ":2", "b")]]
 )
 
 

@@ -172,7 +172,7 @@ def test_others_wait_only_for_the_first_replies_of_a_half_closed_job(site, famil
     assert other.read() is None
     network.extra_delay_s[site.node.machine] = 0.02
 
-    job = site.pipe(*[INCR, ("CLIENT", "SETNAME", "job")] * 100, family=family)
+    job = site.pipe(*[INCR, ("CLIENT", "REPLY", "ON")] * 100, family=family)
     time.sleep(0.01)
 
     assert int(other.call("GET", "n")) < 20
@@ -186,7 +186,7 @@ def test_others_wait_for_all_writes_of_a_client_that_has_closed_fully(site, fami
     assert other.read() is None
     network.extra_delay_s[site.node.machine] = 0.02
 
-    site.send(*[INCR, ("CLIENT", "SETNAME", "job")] * 30, family=family).close()
+    site.send(*[INCR, ("CLIENT", "REPLY", "ON")] * 30, family=family).close()
     time.sleep(0.01)
 
     assert other.call("GET", "n") == b"30"
@@ -197,7 +197,7 @@ def test_rest_of_a_timed_out_pipeline_never_lands_after_a_later_write(site) -> N
     network.extra_delay_s[site.node.machine] = 0.15
     client, other = site.send(("GET", "k")), site.send(("GET", "k"))
     assert [client.read(), other.read()] == [None, None]
-    client.sock.sendall((encode(("SET", "k", "old")) + encode(("CLIENT", "SETNAME", "a"))) * 9)
+    client.sock.sendall((encode(("SET", "k", "old")) + encode(("CLIENT", "REPLY", "ON"))) * 9)
     time.sleep(PROMPT_S + 0.02)
     client.close()
     time.sleep(0.01)

@@ -234,7 +234,7 @@ def test_proxy_errors_in_an_outage_say_which_requests_may_have_executed(
     app.ask("PING")
     link.lose_reply(b"INCR", meanwhile=lambda: (alone.nodes[0].kill(), link.close()))
 
-    app.send("GET a", "INCR n", "CLIENT SETNAME late", "INCR n")
+    app.send("GET a", "INCR n", "CLIENT REPLY ON", "INCR n")
 
     replies = app.read_to_end()
     other = connect(proxy).ask("INCR n")
