@@ -112,6 +112,16 @@ def may_block(request: Request) -> bool:
     return name in BLOCKING and (name not in STREAM_READS or b"\nBLOCK\r" in data.upper())
 
 
+def ends_batch(request: Request) -> bool:
+    """Whether this request may block, so that no other may follow it in its batch.
+
+    A WAIT for at most one replica is exempt, because the commit normally satisfies it. If it does
+    block, it is still safe to repeat, but its timeout then starts again after a failover.
+    """
+    name, data = request
+    return may_block(request) and not (name == b"WAIT" and first_argument(data) in (b"0", b"1"))
+
+
 def waits_for_data(request: Request) -> bool:
     """Whether this request, if it is outside MULTI, may wait for another client's write."""
     return not request[0].startswith(b"WAIT") and may_block(request)

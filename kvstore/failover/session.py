@@ -43,6 +43,7 @@ from kvstore.failover.commands import (
     STATEFUL,
     Request,
     count_new_entry_ids,
+    ends_batch,
     find_new_entry_ids,
     is_harmed_by_a_move,
     is_unrepeatable_admin_command,
@@ -671,7 +672,7 @@ def _take_batch(
             may_write = True
         # End the batch after a blocking command. After a failover, the cluster can resend a
         # blocking command's reply only if no request followed it in the batch.
-        if name in _MAY_END_BATCH and (name == ACK or may_block(request)):
+        if name in _MAY_END_BATCH and (name == ACK or ends_batch(request)):
             if len(pieces) > 1 and count_new_entry_ids(request):  # its lookups must come first
                 source.appendleft(batch.pop())
                 pieces.pop()

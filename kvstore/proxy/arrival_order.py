@@ -35,8 +35,8 @@ from kvstore.failover.commands import (
     NON_WRITING,
     STREAMING,
     Request,
+    ends_batch,
     first_argument,
-    may_block,
     parse_names,
 )
 from kvstore.failover.session import Session
@@ -184,7 +184,7 @@ class Sender:
     def _is_stuck(self) -> bool:
         """Whether the unsent requests are behind a blocking command, or lack a login."""
         session = self.session
-        if session.in_flight and may_block(session.in_flight[-1]):
+        if session.in_flight and ends_batch(session.in_flight[-1]):
             return True
         return not (session.is_logged_in or session.state.logins) and session.sent_count > 1
 

@@ -17,6 +17,8 @@ from kvstore.proxy.request_scanner import RequestScanner
 from tests.kvstore.proxy.application import Application
 from tests.kvstore.proxy.pooled_site import ANN, Site
 from tests.simulated.whole_system.cluster import eventually
+from tests.simulated.whole_system.kernel.network import network
+from tests.simulated.whole_system.kernel.processes import own_program
 from tests.simulated.whole_system.simulated import simulated, simulated_fixture, simulator  # noqa: F401
 
 pytestmark = pytest.mark.proof
@@ -285,6 +287,7 @@ def test_proxy_forgets_the_arrivals_of_clients_that_leave(stack, has_pool) -> No
         "PSUBSCRIBE n*; PING; PUNSUBSCRIBE",
         "CLIENT SETNAME ann; GET k; CLIENT GETNAME",
         "WATCH k; GET k; MULTI; SET k v; EXEC",
+        "SET k v; WAIT 1 0",
     ],
 )
 @simulated
@@ -328,3 +331,20 @@ def test_subscriptions_and_pings_are_answered_once_and_in_order_after_a_kill(
 
     assert [app.read() for _ in expected] == expected
     assert site.connect().ask_all("PUBLISH first x", "PUBLISH 30 x") == [1, 0]
+
+
+@both_modes
+@simulated
+def test_writes_between_waits_take_effect_once_after_a_kill(site) -> None:
+    """The node has executed the pipeline, but its replies are lost."""
+    app = site.connect("PING")
+
+    with network.cut((site.primary.machine, own_program().machine)):
+        app.send(*["INCR n", "WAIT 1 0"] * 20)
+        eventually(lambda: site.admin.ask("GET n") == b"20", "all writes are executed")
+        site.primary.kill()
+
+    replies = [app.read() for _ in range(40)]
+    assert replies[::2] == [*range(1, 21)]
+    assert min(replies[1::2]) >= 1
+    assert app.ask("GET n") == b"20"
