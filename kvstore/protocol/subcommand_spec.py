@@ -9,7 +9,7 @@ from typing import Final
 from kvstore.protocol.replies import Reply, SimpleString
 
 _FLAGS: Final = frozenset(
-    ("admin", "write", "node", "blocking", "allow_oom", "in_batch", "unsupported")
+    ("admin", "write", "node", "blocking", "allow_oom", "in_batch", "listens", "unsupported")
 )
 
 
@@ -29,6 +29,7 @@ class Subcommand:
       flag ``on_loop``.
     - ``allow_oom``: it is allowed while memory or disk is short.
     - ``in_batch``: it can be answered between two writes of a pipeline.
+    - ``listens``: it decides what the client is told of later writes, as a subscription does.
     - ``unsupported``: it exists only in Redis. ACL rules may name it, but a request for it is
       refused.
     """

@@ -239,6 +239,19 @@ class Client:
             raise BarrierNeededError(barrier)
         barrier.wait(self.service.clock)
 
+    def catch_up(self) -> None:
+        """Wait until this node has applied the writes that the client may have seen.
+
+        At a secondary, the commands of a pipeline share the barrier for that. Raises a RaftError.
+        """
+        service, shared = self.service, self.shared_barrier
+        if service.node.is_leader or not self.is_served_by_any_node:
+            service.proposer.catch_up()
+        elif shared is None or not shared.is_usable(service.clock.now_s()):
+            barrier = service.node.read_barrier(forward_to_leader=True)
+            self.shared_barrier = SharedBarrier()
+            self.shared_barrier.set_passed(barrier, service.clock.now_s())
+
     # ---- Users, transactions and subscriptions ----
 
     def refresh_user(self) -> None:

@@ -23,7 +23,10 @@ class SharedBarrier:
 
     def set_passed(self, barrier: PendingRequest, now_s: float) -> None:
         if self.passed is None:
-            self.passed, self._expires_s = barrier, now_s + AGE_S_MAX
+            # Keep a copy, because the callback of ``barrier`` refers to all requests that shared it.
+            passed = PendingRequest(barrier.term, 0.0, lambda _: None)
+            passed.cluster_ms = barrier.cluster_ms
+            self.passed, self._expires_s = passed, now_s + AGE_S_MAX
 
     def is_usable(self, now_s: float) -> bool:
         return self.passed is not None and now_s < self._expires_s

@@ -115,12 +115,12 @@ def list_imminent_commands(
     for item in items:
         if type(item) is not Command or item.spec.flags.isdisjoint(_IMMINENT_FLAGS):
             break
-        if may_block(item.spec, item):
-            break
         # Any number of subscription commands share one commit.
         if len(commands) >= IMMINENT_COMMANDS_MAX and "subscribes" not in item.spec.flags:
             return []
         commands.append(item)
+        if may_block(item.spec, item):
+            break
     return [] if client.service.pause.is_active else commands[start:]
 
 

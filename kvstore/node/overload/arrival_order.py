@@ -9,7 +9,8 @@ request waits until the tickets that it *conflicts* with are far enough ahead:
 
 - Two tickets conflict if the earlier one writes a key that the later one names. A command without
   keys, such as FLUSHALL or SCAN, names all keys. A message names its channel.
-- A subscription conflicts with every write and script, because any of them may publish.
+- A subscription conflicts with every write and script, because any of them may publish. So does
+  CLIENT TRACKING.
 
 Rule 1: a ticket holds others up for WAIT_S_MAX at most, so that a slow script or a failover of one
 client's write delays nobody for long.
@@ -75,7 +76,7 @@ class Footprint:
             spec = registry.lookup(argv)
             keys = argv[1:2] if "publishes" in spec.flags else registry.keys_of(spec, argv)
             writes = "write" in spec.flags or "script" in spec.flags
-            self.subscribes |= "subscribes" in spec.flags
+            self.subscribes |= spec.listens(argv)
             self._add_keys(keys[:_NAMES_MAX], writes=writes)
             if not keys and spec.is_for_store and spec.group not in ("scripting", "session"):
                 self.names_all = True

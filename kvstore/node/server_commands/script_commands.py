@@ -141,7 +141,7 @@ _EXISTS_QUERY: Final = ClusterQuery("SCRIPTS", _local_eval_scripts_exist, reads=
 def _exists(client: Client, argv: Argv) -> Reply:
     service = client.service
     cache, names = service.scripts.cache, [sha.lower() for sha in argv[2:]]
-    service.proposer.catch_up()
+    client.catch_up()
     found = {sha for sha in names if cache.get(sha) is not None}
     if unsure := [sha for sha in names if sha not in found]:
         for answer in service.cluster_queries.query_all(_EXISTS_QUERY, *unsure).found:

@@ -135,7 +135,7 @@ _CLIENT: Final = SubcommandTable(
                flags="in_batch"),
     Subcommand("TRACKING ON|OFF [REDIRECT <id>] [PREFIX <prefix> ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
                "Tells the client when something changes that it has read.",
-               flags="blocking"),
+               flags="blocking listens"),
     Subcommand("TRACKINGINFO",
                "Shows the options of TRACKING for this connection.",
                flags="blocking"),

@@ -304,7 +304,7 @@ def test_replies_keep_their_order_behind_a_write_that_is_stuck_on_disk(
     with connect(server) as client, connect(server) as other:
         client.sendall(b"SET a 1\n")
         assert node.hangs.wait(WAIT_TIMEOUT_S)
-        other.sendall(b"GET a\n")
+        other.sendall(b"GET c\n")
         assert b"NOT_FOUND" in other.recv(1000)
         client.sendall(b"GET b\n")
         client.settimeout(0.2)

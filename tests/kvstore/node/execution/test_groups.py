@@ -101,6 +101,15 @@ def test_read_that_arrives_later_gets_a_barrier_of_its_own(client, barriers):
     assert barriers.call_count == 2
 
 
+def test_script_exists_shares_its_barrier_at_a_secondary(client, node, monkeypatch):
+    sha = client.script_load("return 1")
+    monkeypatch.setattr(node, "is_leader", False)
+    monkeypatch.setattr(node, "read_barrier", spy := Mock(wraps=node.read_barrier))
+
+    assert ask(client, *repeat(f"SCRIPT EXISTS {sha}")) == [[1]] * ROUNDS
+    assert spy.call_count == 1
+
+
 def test_old_barrier_is_not_shared(client, node, barriers, monkeypatch):
     record = "kvstore.node.execution.request_stats.record_local_command"
     monkeypatch.setattr(record, lambda *_: node.clock.skip(AGE_S_MAX))

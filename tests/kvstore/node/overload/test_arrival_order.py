@@ -10,7 +10,7 @@ from kvstore.node.overload.arrival_order import WAIT_S_MAX
 from kvstore.protocol.resp import encode_request
 from tests.raft.support.clock import SteppedClock, step_loop
 from tests.support.in_process.holding_node import HoldingNode
-from tests.support.in_process.prompt_node import RawClient
+from tests.support.in_process.prompt_node import RawClient, blocked
 from tests.support.processes.cluster import eventually
 
 SUBSCRIBED = "*3 $9 subscribe $1 c :1"
@@ -140,6 +140,31 @@ def test_message_does_not_pass_a_subscription_that_waits_behind_its_own_connecti
 
     subscriber.expect("*3 $9 subscribe $1 b :1 *3 $11 unsubscribe $1 b :0")
     subscriber.expect(f"{SUBSCRIBED} {MESSAGE}")
+
+
+def test_write_does_not_pass_client_tracking(server, clients, send, node):
+    _, writer, _ = clients
+    cache = RawClient(server, protocol=3)
+    send(cache, "INCR own")
+    send(cache, "CLIENT TRACKING ON BCAST PREFIX k")
+    send(writer, "SET k v")
+
+    node.let_go()
+
+    cache.expect(":1 +OK >2 $10 invalidate *1 $1 k")
+
+
+def test_client_that_blocks_behind_its_own_write_is_served_first(server, clients, send, node):
+    first, second, pusher = clients
+    send(first, "INCR own")
+    send(first, "BLPOP q 0")
+    send(second, "BLPOP q 0")
+    node.let_go()
+    eventually(lambda: blocked(server) == 2, "both are blocked")
+
+    pusher.send_lines("RPUSH q a b")
+
+    first.expect(":1 *2 $1 q $1 a")
 
 
 def test_connections_that_send_ahead_on_one_key_do_not_wait_for_each_other(clients, send, node):
