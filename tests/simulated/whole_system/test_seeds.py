@@ -62,7 +62,7 @@ CI_SEEDS = {
     # In the next seeds, clients reconnect during a stall, or the nodes close idle clients.
     5: "threads,workers,kill,hang,partition",  # The proxies have a pool.
     # The proxies have a pool, and round trips are the longest.
-    202: "visitors,hang,kill,hang,hang,partition,hang",
+    203: "visitors,hang,kill,hang,hang,partition,hang",
     35: "threads,workers,visitors,kill,hang",  # The proxies have no pool.
     103: "races,kill,hang,lag-beyond-the-log",
     9: "mixes,kill,hang,dropped-connections,failovers,partition",
@@ -72,7 +72,7 @@ CATCHES = {
     "proxy-forgets-idle-connections": (66, "forgotten"),
     "batch-misses-its-wake-up": (66, "wake-up"),
     "popped-element-is-not-watched": (1440, "client deadline"),
-    "borrower-is-closed-as-idle": (202, "availability"),
+    "borrower-is-closed-as-idle": (203, "availability"),
     "busy-client-is-closed-as-idle": (35, "availability"),
     "resume-forgets-its-progress": (19, "availability"),
     "no-early-failover": (18, "wait"),
