@@ -150,7 +150,7 @@ class ClientMover:
 
         Returns False and does nothing if the client is in the middle of subscribing, because
         closing could lose its messages. Once this method has returned True, a SUBSCRIBE on the
-        connection is refused (``Executor._prepare_for_pushes``).
+        connection is refused (``prepare_for_pushes``).
         """
         client, tracking = connection.client, self._service.feeds.tracking
         with tracking.lock:

@@ -131,6 +131,16 @@ class Batch:
         """Execute a request for a client's thread, which has already waited for its turn."""
         self._call_on_loop(self._add_in_order, request)
 
+    def call_in_order(self, argv: Argv, proceed: Callable[[], None]) -> None:
+        """Call ``proceed`` once the earlier requests that a local command must see are done."""
+        self._call_on_loop(self._wait_in_order, argv, proceed)
+
+    def _wait_in_order(self, argv: Argv, proceed: Callable[[], None]) -> None:
+        if (ticket := self._order.enter(None, "read", [argv])) is None:
+            proceed()
+        else:
+            self._order.wait(ticket, proceed)
+
     def cancel_reservation(self, client: Client) -> None:
         """Give up any ticket that ``reserve`` has kept, because no request will take it soon."""
         if (ticket := client.ticket) is not None and ticket.stage is RECEIVED:

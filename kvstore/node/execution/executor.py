@@ -240,6 +240,8 @@ class Executor:
         if spec.name == "ACL" and client.output_buffer is None and not self._is_in_acl_group:
             group = [*takewhile(_is_acl_command, items[start : start + ACL_GROUP_MAX])]
             return start + len(group), self._execute_acl_group(group)
+        if "sees_subscriptions" in spec.flags:
+            self.runner.wait_for_earlier_requests(first)
         return end, self._execute_local(spec, first)
 
     def _admit(self, item: ParsedRequest) -> CommandSpec | KVError:

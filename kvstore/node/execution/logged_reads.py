@@ -18,7 +18,9 @@ from kvstore.store.commands.dispatch import COMMANDS_WITH_DATABASE_ARG
 from kvstore.store.data.engine.scan_options import parse_scan_options
 from raft.core.limits import STEP_S_MAX
 
-REQUEST_BYTES_MAX: Final = 1024 * 1024  # The most that the logged reads of one request may visit.
+LOGGED_READS_BYTES_MAX: Final = (
+    1024 * 1024
+)  # The most that the logged reads of one request may visit.
 # The time of a read without the flag ``brief`` may grow with the square of its keys' size, as that of
 # LCS does. Keys of this size use up a request's budget.
 SLOW_READ_BYTES_MAX: Final = 4096
@@ -31,7 +33,7 @@ class LoggedReadBudget:
 
     def __init__(self, machine: StoreMachine) -> None:
         self._machine = machine
-        self._left_bytes: float = REQUEST_BYTES_MAX
+        self._left_bytes: float = LOGGED_READS_BYTES_MAX
         # The request's writes, with their databases. The caller appends to this list.
         self.writes: list[tuple[int, Argv]] = []
         self._writes_count = 0  # How many writes have left that list.
@@ -79,7 +81,7 @@ class LoggedReadBudget:
             return KEY_BYTES * min(count, count_max)
         size_bytes = sum(self._measure(database, key) for key in keys)
         if not spec.is_brief_read:
-            return max(size_bytes, REQUEST_BYTES_MAX * (size_bytes / SLOW_READ_BYTES_MAX) ** 2)
+            return max(size_bytes, LOGGED_READS_BYTES_MAX * (size_bytes / SLOW_READ_BYTES_MAX) ** 2)
         return min(size_bytes, ELEMENT_BYTES * count_max)
 
     def _measure(self, database: int, key: bytes) -> float:

@@ -31,7 +31,7 @@ from kvstore.node.execution.retries import RETRY_S, RetryPolicy
 from kvstore.node.execution.timed_out_clients import refuse_if_abandoned
 from kvstore.node.persistence.state_machine import STALE_ATTEMPTS_MAX
 from kvstore.protocol.command_spec import CommandSpec
-from kvstore.protocol.replies import without_traceback
+from kvstore.protocol.replies import Argv, without_traceback
 from kvstore.store.commands import registry
 from raft.core.errors import AskAgainError, RaftError
 from raft.core.limits import STEP_ITEM_BYTES_MAX
@@ -258,6 +258,12 @@ class RequestRunner:
         return None
 
     # ---- Handlers that block ----
+
+    def wait_for_earlier_requests(self, argv: Argv) -> None:
+        """Wait until a local command can't overtake a request of another connection."""
+        passed: SimpleQueue[None] = SimpleQueue()
+        self._service.batch.call_in_order(argv, partial(passed.put, None))
+        passed.get()
 
     def run_with_retry(
         self, attempt: Callable[[], object], *, needs_primary: bool = True

@@ -60,12 +60,21 @@ RECEIVED, WAITING, QUEUED, STARTED, DONE = Stage
 class Footprint:
     """What some commands read and change, as far as their arguments tell."""
 
-    __slots__ = ("named", "names_all", "subscribes", "writes", "writes_all", "written")
+    __slots__ = (
+        "named",
+        "names_all",
+        "sees_subscriptions",
+        "subscribes",
+        "writes",
+        "writes_all",
+        "written",
+    )
 
     def __init__(self, commands: Sequence[Argv] = ()) -> None:
         self.named: set[bytes] = set()
         self.written: set[bytes] = set()
-        self.names_all = self.writes_all = self.writes = self.subscribes = False
+        self.names_all = self.writes_all = self.writes = False
+        self.subscribes = self.sees_subscriptions = False
         self.add(commands)
 
     def add(self, commands: Sequence[Argv]) -> None:
@@ -77,6 +86,7 @@ class Footprint:
             keys = argv[1:2] if "publishes" in spec.flags else registry.keys_of(spec, argv)
             writes = "write" in spec.flags or "script" in spec.flags
             self.subscribes |= spec.listens(argv)
+            self.sees_subscriptions |= "sees_subscriptions" in spec.flags
             self._add_keys(keys[:_NAMES_MAX], writes=writes)
             if not keys and spec.is_for_store and spec.group not in ("scripting", "session"):
                 self.names_all = True
@@ -91,6 +101,8 @@ class Footprint:
     def affects(self, later: Footprint) -> bool:
         """Whether it could matter that these commands run before the ``later`` ones."""
         if (self.subscribes and later.writes) or (self.writes and later.subscribes):
+            return True
+        if self.subscribes and later.sees_subscriptions:
             return True
         if later.names_all:
             return self.writes_all or bool(self.written)

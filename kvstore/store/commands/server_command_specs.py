@@ -402,7 +402,7 @@ TABLE: Final = (
     _pubsub("SPUBLISH channel message", 3, "write publishes fast allow_oom", ONE_KEY, "7.0.0",
             "Like PUBLISH, for a shard channel.",
             check=check_channel, level=LOGGED_MESSAGES_LEVEL),
-    _pubsub("PUBSUB subcommand [argument ...]", -2, "", NO_KEYS, "2.8.0",
+    _pubsub("PUBSUB subcommand [argument ...]", -2, "sees_subscriptions", NO_KEYS, "2.8.0",
             "Shows which channels have subscribers at any node.",
             subcommands=_PUBSUB),
     _pubsub("FOLLOW pattern [pattern ...] [SINCE revision]", -2, "subscribes", NO_KEYS, _KV_VERSION,

@@ -204,7 +204,7 @@ def test_watch_fails_along_with_the_transaction_that_it_shares_a_request_with(
     ],
 )
 def test_large_read_stays_out_of_the_log(client, node, monkeypatch, before, lines):
-    monkeypatch.setattr(logged_reads, "REQUEST_BYTES_MAX", 2000)
+    monkeypatch.setattr(logged_reads, "LOGGED_READS_BYTES_MAX", 2000)
     ask(client, "PING", *before)
 
     ask(client, *lines.split(";"))

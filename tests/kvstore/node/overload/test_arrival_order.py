@@ -70,6 +70,7 @@ def send(server: TCPServer) -> Send:
         (["SET k v"], "EVAL return(redis.call('GET',KEYS[1])) 1 k", "$1 v"),
         (["SET k v"], "KEYS k*", "*1 $1 k"),
         (["SUBSCRIBE c"], "PUBLISH c m", ":1"),
+        (["SUBSCRIBE c"], "PUBSUB NUMSUB c", "*2 $1 c :1"),
         (["PSUBSCRIBE *"], "PUBLISH c m", ":1"),
     ],
 )

@@ -76,11 +76,11 @@ def test_new_connections_are_answered_without_waiting_for_a_thread_to_start(
     for sock in socks[30:]:
         sock.close()
     eventually(lambda: starter.pending_count == 29, "closed connections need no thread")
-    socks[29].sendall(b"*2\r\n$9\r\nSUBSCRIBE\r\n$1\r\nc\r\n")
-    eventually(lambda: starter._urgent, "the subscriber needs its thread")
+    socks[29].sendall(b"*1\r\n$4\r\nROLE\r\n")
+    eventually(lambda: starter._urgent, "ROLE needs the client's thread")
     may_start.set()
 
-    assert socks[29].recv(100).startswith(b"*3\r\n$9\r\nsubscribe")
+    assert socks[29].recv(100).startswith(b"*3\r\n$6\r\nmaster")
     threads = [connection._thread.thread for connection in server._list_connections()]
     eventually(lambda: all(thread.is_alive() for thread in threads), "all threads run")
     assert len({*threads}) == 30
