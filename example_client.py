@@ -50,7 +50,7 @@ from kvstore.errors import AccessError, KVError, MismatchError, NoPrimaryError, 
 from kvstore.manager.local_node_registry import LocalNodes
 from kvstore.manager.manager import ClusterManager
 from kvstore.settings.config import ConfigError
-from kvstore.settings.container import PASSWORD_VARIABLES
+from kvstore.settings.container import OWN_PASSWORD_VARIABLES
 from kvstore.startup import explain_import_error
 from kvstore.system.process_arguments import hide_all
 from kvstore.text.manual_links import NamedCluster, cluster_command, commands_for
@@ -309,7 +309,7 @@ def _print_nodes(client: KVStoreClient) -> None:
 
 def demo_failover(_: KVStoreClient) -> None:
     """The primary is killed between two writes: another node takes over, and no write is lost."""
-    for name in PASSWORD_VARIABLES:
+    for name in OWN_PASSWORD_VARIABLES:
         os.environ.pop(name, None)  # That password is for the user's cluster, and not for this one.
     with tempfile.TemporaryDirectory(prefix="kvstore-demo-") as directory:
         say("Three nodes are started on free ports, with their data in a temporary directory")

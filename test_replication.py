@@ -34,7 +34,7 @@ sys.path.append(str(Path(__file__).resolve().parent))  # PYTHONSAFEPATH leaves i
 from cluster_manager import ClusterManager
 from kvstore.client import JSONValue
 from kvstore.errors import KVError, MismatchError
-from kvstore.settings.container import PASSWORD_VARIABLES
+from kvstore.settings.container import OWN_PASSWORD_VARIABLES
 from kvstore.version import PROGRAM, VERSION
 from raft.core.entries import Entry, EntryKind, HardState
 from raft.core.membership import Identity, Member, MemberId, Membership, new_id
@@ -763,7 +763,7 @@ if __name__ == "__main__":
     if "--version" in sys.argv:
         sys.stdout.write(f"test_replication.py {VERSION}\n")
         sys.exit()
-    for variable in PASSWORD_VARIABLES:
+    for variable in OWN_PASSWORD_VARIABLES:
         os.environ.pop(
             variable, None
         )  # That password is not meant for the clusters of these tests.

@@ -244,6 +244,12 @@ class StrangerError(AccessError):
     resp_code = "DENIED"
 
 
+class ClosedNodeError(AccessError):
+    """This node lacks a setting for access that its cluster requires, so it serves no client."""
+
+    resp_code = "CLUSTERDOWN"  # Clients that can fail over then try another node.
+
+
 class OutcomeUnknownError(KVError):
     """The write was proposed, but nobody saw it commit. It may have been done, or may be done later.
 

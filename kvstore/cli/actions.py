@@ -206,11 +206,14 @@ def _has_no_cluster(manager: ClusterManager) -> bool:
 
 def _restore(manager: ClusterManager, options: argparse.Namespace) -> None:
     report, progress = print_line, progress_printer()
+    force, unprotected = options.force, options.restore_unprotected
     if not options.at:
-        manager.restore(Path(getattr(options, "from")), options.force, report, progress)
+        path = Path(getattr(options, "from"))
+        manager.restore(path, force, report, progress, unprotected=unprotected)
     else:
+        places = _source_directories(options)
         manager.restore_to_time(
-            options.at, _source_directories(options), options.force, report, progress
+            options.at, places, force, report, progress, unprotected=unprotected
         )
 
 

@@ -93,6 +93,7 @@ FLAGS: Final[Mapping[str, Flag]] = {
     "--hosts": Flag("HOST,...", _parse_hosts),
     **dict.fromkeys(("--learner", "--witness", "--json", "--wait", "--watch"), Flag()),
     **dict.fromkeys(("--force", "--dry-run", "--back", "--all", "--once", "--follow"), Flag()),
+    "--restore-unprotected": Flag(),
 }
 MUTUALLY_EXCLUSIVE: Final = (("--learner", "--witness"), ("--dry-run", "--back"))
 # Every subcommand that has --data-dir accepts all of these flags, even if it does not list them. So
@@ -303,6 +304,8 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
             "commas, if they are not in --data-dir.",
             "--force": "Replace the cluster in --data-dir. Its data is kept in "
             "DIR/before-restore-TIME. With --keys: also overwrite the keys that exist.",
+            "--restore-unprotected": "The new cluster may be without a password, although the "
+            "backup's cluster had one, or may have had one.",
             **_LAYOUT,
             **_LOCAL_OR_REMOTE,
         },

@@ -514,7 +514,9 @@ def _unready_reason(status: ClusterStatus, node: NodeReport, committed: int) -> 
         return Code.DISK_STUCK, "can't write to its disk"
     if node.voter and not node.follows:
         return Code.CATCHING_UP, f"does not follow {status.primary} yet"
-    if not (node.unready_reason and status.healthy):
+    # A closed node reports its problem itself. It must not hold up the restart that removes a
+    # password from one node after the other.
+    if node.is_closed or not (node.unready_reason and status.healthy):
         return Code.CATCHING_UP, ""
     is_reported = node.unready_reason in (node.trouble or "")
     return Code.CATCHING_UP, "is not ready" + f": {node.unready_reason}" * (not is_reported)

@@ -92,6 +92,9 @@ class Code(StrEnum):
     NOT_SERVING = ("NOT_SERVING", _CRITICAL, "{nodes} can't serve requests now",
         "An election ends this within seconds. If it lasts longer, check that the node can reach "
         "the other nodes' peer ports.", links.NETWORK_SECTION)
+    NODE_CLOSED = ("NODE_CLOSED", _CRITICAL, "{nodes} can't serve without the cluster's protection",
+        "Restart the node with the flag that the message names. If you are removing that flag, "
+        "restart all other nodes without it too.")
     LOGIN_REFUSED = ("LOGIN_REFUSED", _WARNING, "this tool's login is refused by {nodes}",
         "Set `KV_PASSWORD_FILE` to the file with the password, and with TLS set `KV_TLS_CA` too.",
         links.LOGIN_SECTION)
@@ -173,7 +176,8 @@ class Code(StrEnum):
         "Send `ACL SETUSER default resetpass`. The passwords in the password file stay valid.",
         links.OLD_PASSWORD_SECTION)
     ACL_FILE = ("ACL_FILE", _WARNING, "a change in the ACL file of {nodes} is not applied",
-        "Apply the file with `kv-cluster import FILE`. If no line is left, send `ACL DELUSER NAME`.",
+        "If that file is outdated, replace it. Otherwise apply it with `kv-cluster import FILE`. If no "
+        "line is left, send `ACL DELUSER NAME`.",
         links.ACL_FILE_SECTION)
     CLOCK_SKEW = ("CLOCK_SKEW", _WARNING, "the clock of {nodes} is wrong",
         "Set the clock of that machine, and keep it right with NTP.")

@@ -7,6 +7,7 @@ status and the list of members.
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from kvstore.health.codes import Code
 from kvstore.health.dependencies import Dependencies, parse_dependencies
 from kvstore.health.long_steps import StepProgress, parse_progress
 from kvstore.health.problems import Problem, from_json
@@ -96,6 +97,11 @@ class NodeReport:
     @property
     def address(self) -> Address:
         return Address(self.host, self.port)
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the node serves no client, because it lacks a protection of its cluster."""
+        return any(each.code == Code.NODE_CLOSED for each in self.own_problems)
 
     @property
     def is_unreachable_learner(self) -> bool:

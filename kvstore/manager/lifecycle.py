@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Final
 
 from kvstore.health.cluster_checks import ClusterStatus, describe_unsupported
@@ -63,7 +62,7 @@ class NodeLifecycle:
 
     # ---- Start ----
 
-    def start(self, report: Report, progress: Report, restore_from: Path | None = None) -> None:
+    def start(self, report: Report, progress: Report, restore_flags: Sequence[str] = ()) -> None:
         deadline = self.operator.new_deadline()
         running = [node for node in self.local.nodes if self.processes.find(node)]
         self.local.check_flags(may_change=all(map(self.local.may_have_given_flags, running)))
@@ -71,7 +70,7 @@ class NodeLifecycle:
         missing = [node for node in self.local.nodes if not self.processes.find(node)]
         count = len(self.local.nodes)
         is_bootstrap = check_may_start(self.local, missing, self.inspect)
-        if is_bootstrap and restore_from is None:
+        if is_bootstrap and not restore_flags:
             self.local.check_first_users()
         report_each(self.local.describe_unapplied_settings(running), report)
         self._check_versions()
@@ -96,7 +95,7 @@ class NodeLifecycle:
                 report(f"Starting {node.node_id} on port {node.port}{label}...")
                 started.append(node)
                 if first:
-                    self.spawn(node, bootstraps=True, restore_from=restore_from)
+                    self.spawn(node, bootstraps=True, restore_flags=restore_flags)
                     self._await_bootstrap(node, deadline, progress)
                 else:
                     self.spawn(node)
@@ -115,7 +114,7 @@ class NodeLifecycle:
             if is_bootstrap:
                 self.processes.terminate(started, silent)
             raise
-        primary = self.inspect().primary
+        primary = self._await_open(self.local.nodes, progress).primary
         if primary and (will_elect or primary != self.local.nodes[0].node_id):
             report(f"{primary} is the primary.")
         report("Cluster started successfully!")
@@ -151,12 +150,12 @@ class NodeLifecycle:
             report(f"See the cluster at {pages[0]}")
 
     def spawn(
-        self, node: LocalNode, *, bootstraps: bool = False, restore_from: Path | None = None
+        self, node: LocalNode, *, bootstraps: bool = False, restore_flags: Sequence[str] = ()
     ) -> int:
         """Start the node's process; returns its pid."""
         self.local.check_settings_known([node])
         arguments = self.local.server_arguments(
-            node, bootstraps=bootstraps, restore_from=restore_from
+            node, bootstraps=bootstraps, restore_flags=restore_flags
         )
         self.local.record_flags()
         command, environ = [*self.server_command], self.local.environment(node)
@@ -228,6 +227,18 @@ class NodeLifecycle:
 
         names = [node.node_id for node in nodes]
         return self.operator.await_ready_until(deadline, names, progress, check)
+
+    def _await_open(self, nodes: Sequence[LocalNode], progress: Report) -> ClusterStatus:
+        """Wait while one of these nodes is closed, as all are just after a password was removed."""
+        deadline = self.operator.new_deadline()
+        while True:
+            status = self.inspect()
+            rows = (status.node(each.node_id) for each in nodes)
+            if (closed := next((each for each in rows if each.is_closed), None)) is None:
+                return status
+            waiting = f"{closed.node_id} reports: {closed.unready_reason}"
+            progress(deadline.with_time_left(waiting))
+            self.operator.sleep_or_time_out(deadline, waiting)
 
     def _check_alive(self, nodes: Iterable[LocalNode]) -> None:
         for node in nodes:
@@ -308,6 +319,7 @@ class NodeLifecycle:
                 names = ", ".join(each.node_id for each in left)
                 raise ManagerError(f"{error}\nStill to be restarted: {names}.") from error
             left.remove(node)
+        self._await_open(self.local.nodes, progress)
         status = self.operator.await_reconnects(self.inspect)
         report(f"All nodes were restarted; {status.tolerance_text}.")
         self._report_flags(report)
@@ -461,6 +473,7 @@ class NodeLifecycle:
             self.operator.sleep_or_time_out(deadline, f"{node.node_id} {row.problem}")
         if not status.has_lost_majority:
             self._await_caught_up(node, progress)
+            self._await_open([node], progress)
         report(f"{node.node_id} is running; {self._describe_service()}.")
 
     def _describe_service(self) -> str:

@@ -71,7 +71,8 @@ LOCK_POLL_S: Final = 0.05
 # The manager passes these flags to each node itself, so the user must not give them.
 MANAGED_FLAGS: Final = (
     *("--node-id", "--port", "--peer-port", "--data-dir", "--join"),
-    *("--primary", "--bootstrap-expect", "--learner", "--witness", "--restore-from"),
+    *("--primary", "--bootstrap-expect", "--learner", "--witness"),
+    *("--restore-from", "--restore-unprotected"),
     # These can't be given for all nodes at once, because each node has its own ports.
     *("--advertise-port", "--advertise-peer-port"),
 )
@@ -494,11 +495,11 @@ class LocalNodes:
         raise ManagerError(f"there is no {node_id} here, only {names}")
 
     def server_arguments(
-        self, node: LocalNode, *, bootstraps: bool = False, restore_from: Path | None = None
+        self, node: LocalNode, *, bootstraps: bool = False, restore_flags: Sequence[str] = ()
     ) -> list[str]:
         """Return the command-line arguments with which to start this node.
 
-        With ``bootstraps`` the node creates the cluster, from the backup ``restore_from`` if given.
+        With ``bootstraps`` the node creates the cluster, from a backup if ``restore_flags`` name one.
         """
         # --join normally lists the other nodes. The node that creates the cluster must not wait for
         # them, because they start later. It gets its own address instead, as does a cluster's only
@@ -518,7 +519,7 @@ class LocalNodes:
             *(["--learner"] if node.learner else []),
             *(["--witness"] if node.witness else []),
             *(["--primary"] if bootstraps else []),
-            *([f"--restore-from={restore_from.resolve()}"] if restore_from else []),
+            *restore_flags,
         ]
 
     def environment(self, node: LocalNode) -> dict[str, str]:
@@ -657,8 +658,8 @@ class LocalNodes:
         Raises ManagerError in two cases:
 
         - The flags differ from those in ``cluster.json``, and ``may_change`` is False.
-        - ``--acl-file`` is new, but the cluster already exists. Only a new cluster takes its users
-          from that file.
+        - ``--acl-file`` is new, but the cluster already exists. A node applies only edits of the
+          file that the users came from.
         """
         if not may_change and self._server_args != self._recorded_args:
             raise ManagerError(
@@ -672,7 +673,7 @@ class LocalNodes:
             n.holds_data() and not self.may_have_given_flags(n) for n in self.nodes
         ):
             raise ManagerError(
-                "--acl-file only gives a new cluster its users. For this one: "
+                "this cluster was created without --acl-file. To give it that file's users: "
                 f"{self.command('import', str(settings.acl_file))}"
             )
 
@@ -683,9 +684,10 @@ class LocalNodes:
         open_clusters.check_variables(settings, os.environ)
         open_clusters.check_first_users(settings, (e.user for e in read_first_users(settings)))
 
-    def check_backup_stays_closed(self, backup: Path) -> None:
-        """Raises ConfigError if the restored cluster would lack a password that was given."""
-        open_clusters.check_backup_file(self._settings_of(self.nodes[0]), backup, os.environ)
+    def check_backup_stays_closed(self, backup: Path, *, may_be_unprotected: bool) -> None:
+        """Raises ConfigError if the restored cluster may lack a password that was given."""
+        settings = replace(self._settings_of(self.nodes[0]), restore_unprotected=may_be_unprotected)
+        open_clusters.check_backup_file(settings, backup, os.environ)
 
     # ---- Adding nodes ----
 

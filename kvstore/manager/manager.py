@@ -342,13 +342,16 @@ class ClusterManager(ClusterOperator):
         force: bool = False,
         report: Report = print,
         progress: Report = silent,
+        *,
+        unprotected: bool = False,
     ) -> None:
         """Bootstrap a new cluster from a backup.
 
         If the data directory holds an old cluster, ``force`` is required, or ManagerError is
-        raised. The old data is moved to a subdirectory.
+        raised. The old data is moved to a subdirectory. ``unprotected`` lets the new cluster be
+        without a password, even if the old one may have had one.
         """
-        restore_backup(self._lifecycle, path, force, report, progress)
+        restore_backup(self._lifecycle, path, force, report, progress, unprotected=unprotected)
 
     def restore_to_time(
         self,
@@ -357,6 +360,8 @@ class ClusterManager(ClusterOperator):
         force: bool = False,
         report: Report = print,
         progress: Report = silent,
+        *,
+        unprotected: bool = False,
     ) -> None:
         """Bootstrap a new cluster with the state at time ``at`` (point-in-time recovery).
 
@@ -364,7 +369,7 @@ class ClusterManager(ClusterOperator):
         cluster's data directory and backup directory.
         """
         with temporary_backup(self._lifecycle, at, places, force, report, progress) as path:
-            self.restore(path, force, report, progress)
+            self.restore(path, force, report, progress, unprotected=unprotected)
 
     @property
     def restore_places(self) -> Sequence[Path]:

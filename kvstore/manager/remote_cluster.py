@@ -276,8 +276,13 @@ class ClusterOperator:
         # The only voter with Lua refuses FAILOVER. It hands over by itself when it leaves.
         if with_lua == [status.primary] and len(voters) > 1:
             report(f"Only {status.primary} has Lua, so scripts fail while it is away.")
-        else:
+            return
+        try:
             self._transfer_leadership(status.primary, None, report, progress)
+        except ManagerError:
+            # A closed node refuses FAILOVER too, and also hands over when it leaves.
+            if not self.status().node(status.primary).is_closed:
+                raise
 
     def _transfer_leadership(
         self, old: str, to: str | None, report: Report, progress: Report

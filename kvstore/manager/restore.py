@@ -18,7 +18,13 @@ RESTORED_NAME: Final = "restored.partial"
 
 
 def restore_backup(
-    lifecycle: NodeLifecycle, path: Path, force: bool, report: Report, progress: Report
+    lifecycle: NodeLifecycle,
+    path: Path,
+    force: bool,
+    report: Report,
+    progress: Report,
+    *,
+    unprotected: bool,
 ) -> None:
     local, processes = lifecycle.local, lifecycle.processes
     progress("checking the backup")
@@ -33,12 +39,13 @@ def restore_backup(
         resolve_interrupted_restore(local, processes, report, is_repeated=True)
         _check_may_restore(local, processes, force)
         local.check_settings_known(local.nodes)
-        local.check_backup_stays_closed(path)
+        local.check_backup_stays_closed(path, may_be_unprotected=unprotected)
+        flags = [f"--restore-from={path.resolve()}", *["--restore-unprotected"] * unprotected]
         try:
             local.move_all_aside()
             if local.has_old_data():
                 report(f"The old data is kept in {local.old_data_directory}.")
-            lifecycle.start(report, progress, restore_from=path)
+            lifecycle.start(report, progress, restore_flags=flags)
         except BaseException:
             resolve_interrupted_restore(local, processes, report, is_repeated=True)
             raise

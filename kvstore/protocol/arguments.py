@@ -315,6 +315,10 @@ def parse_subcommand(argv: Argv, arities: Mapping[bytes, int]) -> bytes:
     return subcommand
 
 
+def unknown_subcommand(argv: Argv, advice: str) -> BadRequestError:
+    return BadRequestError(f"unknown subcommand '{printable(argv[1])}'. {advice}")
+
+
 def wrong_subcommand(argv: Argv) -> BadRequestError:
     """The error for arguments that a subcommand does not take."""
     return BadRequestError(

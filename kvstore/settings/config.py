@@ -283,6 +283,13 @@ class Settings:
         "to restore the same file. With this flag, a node refuses to start on other data, and "
         "joins no cluster that has other data.",
     )
+    restore_unprotected: bool = flag(
+        "restore-unprotected",
+        types.SWITCH,
+        "With --restore-from: the new cluster may be without a password, although the backup's "
+        "cluster had one, or may have had one.",
+        "false",
+    )
 
     replication: Replication = flag(
         "replication",
@@ -380,8 +387,8 @@ class Settings:
     acl_file: Path | None = flag(
         "acl-file",
         types.FILE,
-        "Redis ACL file, such as users.acl, with the first users of a new cluster. Once the cluster "
-        "exists, apply changes with kv-cluster import: until then they are a problem. The same on every node.",
+        "Redis ACL file, such as users.acl, with the cluster's users. A restart, ACL LOAD or "
+        "kv-cluster import applies an edit. The same on every node.",
         redis="aclfile",
     )
     cluster_secret_file: Path | None = flag(
@@ -424,7 +431,8 @@ class Settings:
         "access-optional",
         types.SWITCH,
         "For the time in which you introduce passwords or TLS: also accept clients from any host "
-        "without a password or TLS, and nodes without TLS.",
+        "without a password or TLS, and nodes without TLS. It suspends a password or client "
+        "certificates only once every node has this flag.",
         "false",
     )
 

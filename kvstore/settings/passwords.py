@@ -3,6 +3,9 @@
 Each line that is not blank is a password. A line ``PASSWORD expires=TIME`` ends that password at an
 ISO 8601 time, so that the overlap of a rotation ends by itself. The expiry also holds if another
 line has the same password without one.
+
+A line that only resembles an expiry is refused. As a password, it would be easy to guess, and the
+password that it was meant for would be gone.
 """
 
 import math
@@ -18,7 +21,10 @@ from kvstore.errors import AccessError
 from raft.util.text_file import read_text
 
 DEFAULT_USER: Final = "default"  # for clients that give no user name
-_EXPIRING_LINE: Final = re.compile(r"(.*\S)\s+expires(?:=|[: ]+(?=\d))(.*)")
+_EXPIRING_LINE: Final = re.compile(r"(.*\S)\s+expires?(?:\s*=|[:\s]+(?=\d))(.*)", re.IGNORECASE)
+_MISPLACED_EXPIRY: Final = re.compile(r"expir\w*\W{0,3}(?:[=:]|\s\d)", re.IGNORECASE)
+# A word that is a date, an option or the start of a comment.
+_ANNOTATION: Final = re.compile(r"(?:^|[\s=:(])\d{4}-\d\d-\d\d|\s(?:[\w-]+\s*=|#)")
 _COMMENT: Final = re.compile(r"\s*#+(\s.*)?")
 
 
@@ -42,11 +48,18 @@ def read_password_expiries(path: Path) -> dict[str, float]:
     At least one password never expires. Raises PasswordFileError.
     """
     expiries: dict[str, float] = {}
-    for line in _read_lines(path):
+    lines = _read_lines(path)
+    for line in lines:
+        password, expiry_s = line, math.inf
         if found := _EXPIRING_LINE.fullmatch(line):
-            expiries[found[1]] = _parse_expiry(path, found[2].strip())
-        else:
-            expiries.setdefault(line, math.inf)
+            password, expiry_s = found[1], _parse_expiry(path, found[2].strip())
+        # A file's only line can't be meant to expire, so that password may be any other text.
+        if _MISPLACED_EXPIRY.search(password) or (len(lines) > 1 and _ANNOTATION.search(password)):
+            raise PasswordFileError(
+                f"a line of the password file {path} seems to have an expiry or a comment, which "
+                "would be taken for a password. Write it as: PASSWORD expires=2030-01-31T18:00Z"
+            )
+        expiries[password] = min(expiry_s, expiries.get(password, math.inf))
     if math.inf not in expiries.values():
         raise PasswordFileError(
             f"every password in {path} has an expiry: add the new password on a line of its own"

@@ -1,6 +1,6 @@
 {{/*
 before-upgrade refuses an upgrade while a node is down. It and before-rollback remove the members beyond
-the new size while they still run. users sets the users, because --acl-file only serves a new cluster.
+the new size while they still run. users sets the users, because a change of them need not restart a node.
 
 Argo CD runs before-upgrade before its first sync too. So the jobs need no object of the release, and
 get none of the extra variables, volumes and containers, which may.

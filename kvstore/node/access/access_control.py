@@ -17,6 +17,9 @@ Rule 3: password guessing is throttled: see ``AuthThrottle``.
 Rule 4: if ``default`` needs a password, an unauthenticated client may still send Redis Sentinel's
 queries, but no commands on data. Most applications are configured with a password for the data
 only, not for Sentinel. ``--sentinel-auth yes`` forbids these queries too.
+
+Rule 5: a node that lacks a protection that its cluster requires logs nobody in
+(``kvstore/node/access/protections.py``). It only tells local clients its status.
 """
 
 import logging
@@ -33,6 +36,7 @@ from kvstore.errors import (
     UNKNOWN_AT_WITNESS,
     AccessError,
     BadRequestError,
+    ClosedNodeError,
     ForbiddenError,
     KVError,
     StrangerError,
@@ -40,6 +44,7 @@ from kvstore.errors import (
 )
 from kvstore.node.access.acl_file import is_default_without_password, may_change_users
 from kvstore.node.access.command_rules import parse_rule
+from kvstore.node.access.protections import Protection, iter_required
 from kvstore.node.access.users import (
     User,
     hash_password,
@@ -49,7 +54,7 @@ from kvstore.node.access.users import (
     without_commands,
 )
 from kvstore.node.persistence.state_machine import StoreMachine
-from kvstore.protocol.arguments import decode_arg, encode_arg, printable
+from kvstore.protocol.arguments import decode_arg, encode_arg, printable, unknown_subcommand
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.would_block import WouldBlockError
@@ -85,6 +90,10 @@ SENTINEL_CLIENT_USER: Final = with_rules(
 # carries on after an "unknown subcommand" error, but not after NOAUTH, so the command is exempt
 # from the login check.
 REDIS_PY_PROBE_COMMAND: Final = "client|maint_notifications"
+
+# A closed node answers these for its own host, so that ``kv-cluster`` can restart it. They reveal no
+# key, as long as they have no arguments.
+_STATUS_COMMANDS: Final = ("STATUS", "CLUSTER")
 
 _NO_PASSWORD_ERROR = (
     "this node has no password, so it serves only clients on its own host. Give every node a "
@@ -301,7 +310,11 @@ class AccessControl:
     """A node's users, logins, permission checks and ACL LOG."""
 
     def __init__(
-        self, machine: StoreMachine, settings: Settings, has_caught_up: Callable[[], bool]
+        self,
+        machine: StoreMachine,
+        settings: Settings,
+        has_caught_up: Callable[[], bool],
+        is_only_member: Callable[[], bool],
     ) -> None:
         """Read the password file. Raises PasswordFileError.
 
@@ -309,9 +322,10 @@ class AccessControl:
         it started.
         """
         self._has_caught_up = has_caught_up
+        self._is_only_member = is_only_member
         self._machine = machine
+        self._settings = settings
         self._password_file = settings.password_file
-        self._is_optional = settings.access_optional
         self._is_witness = settings.witness
         self._sentinel_needs_auth = settings.sentinel_auth
         self._hosts: set[tuple[str, str]] = set()  # the (host, kind of login) pairs logged so far
@@ -343,6 +357,37 @@ class AccessControl:
         self._throttle = AuthThrottle(machine.clock)
         self._password_expiries: dict[str, float] = {}  # the password file, as last read
         self.reload_password_file()
+
+    # ---- Protections ----
+
+    def _list_required(self) -> list[Protection]:
+        """Return the protections that the cluster requires. A lone node decides that by itself."""
+        required = [*iter_required(self._settings, self._machine.store.system_value)]
+        return [] if required and self._is_only_member() else required
+
+    @property
+    def _is_optional(self) -> bool:
+        """Whether ``--access-optional`` lets clients in without a login."""
+        return self._settings.access_optional and not self._list_required()
+
+    @property
+    def is_tls_optional(self) -> bool:
+        """Whether ``--access-optional`` lets clients in without TLS."""
+        is_optional = self._settings.access_optional
+        return is_optional and Protection.CERTIFICATE not in self._list_required()
+
+    def explain_closure(self) -> str:
+        """Return why this node serves no client, and what to add. Return "" if it serves."""
+        missing = [each for each in self._list_required() if not each.is_configured(self._settings)]
+        if Protection.PASSWORD in missing and self._requires_login:
+            missing.remove(Protection.PASSWORD)
+        if not missing:
+            return ""
+        nouns, flags = [each.noun for each in missing], [each.flag for each in missing]
+        return (
+            f"this node serves no client, because its cluster requires {' and '.join(nouns)}. "
+            f"Restart it with {' and '.join(flags)}, like the other nodes"
+        )
 
     # ---- Users ----
 
@@ -401,7 +446,8 @@ class AccessControl:
             user = self.find_user(DEFAULT_USER)
             assert user is not None
             is_known = self._needs_no_login(client, user)
-            client.user = user if user.is_on and (is_known or self._is_optional) else None
+            is_admitted = user.is_on and (is_known or self._is_optional)
+            client.user = user if is_admitted and not self.explain_closure() else None
             self._log_new_host(
                 client, "" if is_known or not self._is_optional else ", without a login"
             )
@@ -433,7 +479,7 @@ class AccessControl:
             log.info("clients come from host=%s%s", client.socket.host, how)
 
     def log_in(self, client: AclClient, name: bytes, password: bytes) -> None:
-        """Authenticate a client as this user. Raises WrongPasswordError. May block if throttled."""
+        """Authenticate a client as this user. Raises AccessError. May block if throttled."""
         pause_s = self._try_to_log_in(client, name, password)
         if pause_s:
             if not client.socket.sleep_while_connected(pause_s):
@@ -447,11 +493,13 @@ class AccessControl:
     ) -> float:
         """Try to log in. Returns 0 on success, or the seconds to wait before trying again.
 
-        Raises WrongPasswordError if the login fails.
+        Raises AccessError if the login fails.
         """
         attempt_hash = hash_password(name + b" " + password)
         self._preload_users([decode_arg(name)])
         with self._lock:
+            if closure := self.explain_closure():
+                raise ClosedNodeError(closure)
             user = self.find_user(decode_arg(name))
             source = client.socket.host, "" if user is None else user.name
             if client.is_on_loop and self._throttle.delays(source, attempt_hash):
@@ -481,7 +529,7 @@ class AccessControl:
         """Refresh each client's user after an ACL change, and disconnect clients that lost access.
 
         A client is disconnected if its user was deleted, or may no longer use one of the client's
-        subscriptions.
+        subscriptions, or if this node is closed now.
 
         A node that is still catching up with the log may have accepted an outdated login. So during
         the catch-up, a client is also disconnected if its user is disabled, loses a password or
@@ -490,8 +538,13 @@ class AccessControl:
         self._preload_users({user.name for client in clients if (user := client.user) is not None})
         is_replay = not (self._is_optional or self._has_caught_up())
         with self._lock:
+            closure = self.explain_closure()
             for client in clients:
                 if client.user is None:
+                    continue
+                if closure:
+                    client.user = None
+                    client.socket.disconnect(closure, on_purpose=False)
                     continue
                 user = self.find_user(client.user.name)
                 is_revoked = is_replay and user is not None and _admits_fewer(user, client.user)
@@ -532,11 +585,18 @@ class AccessControl:
     def unauthenticated_error(self, text: str = "Authentication required.") -> AccessError:
         """Return the error for an unauthenticated client.
 
-        It is NOAUTH with ``text`` if a login is required, and otherwise the protected-mode error.
+        It is NOAUTH with ``text`` if a login would help, and otherwise says what the node lacks.
         """
         error = AccessError(text) if self._requires_login else StrangerError(_NO_PASSWORD_ERROR)
+        if closure := self.explain_closure():
+            error = ClosedNodeError(closure)
         error.peer_port = self._peer_port
         return error
+
+    def _is_kept_out(self, client: AclClient) -> bool:
+        """Whether this client would need no login if the node were not closed."""
+        is_free = not (self._requires_login or client.socket.is_untrusted_remote)
+        return is_free and bool(self.explain_closure())
 
     def permission_error(self, client: AclClient, spec: CommandSpec, argv: Argv) -> KVError | None:
         """The error if the client may not send this request; None if it may."""
@@ -545,6 +605,8 @@ class AccessControl:
         user = client.user
         if user is None:
             if spec.name == "ONCE" and argv[1].upper() in (b"PROBE", b"PROXY"):
+                return None
+            if spec.name in _STATUS_COMMANDS and len(argv) == 1 and self._is_kept_out(client):
                 return None
             denial = SENTINEL_CLIENT_USER.denial(spec, argv)
             may_ask = denial is None or denial.object == REDIS_PY_PROBE_COMMAND
@@ -556,6 +618,9 @@ class AccessControl:
         # may send it. The wrapped commands are checked one by one.
         if denial is None or spec.name == "ONCE":
             return None
+        # As in Redis, a subcommand that does not exist is no matter of permissions.
+        if spec.subcommands and argv[1:] and decode_arg(argv[1].upper()) not in spec.subcommands:
+            return unknown_subcommand(argv, f"Try {spec.name} HELP.")
         if denial.option:
             text = f"{denial.option} option of SORT denied due to insufficient ACL permissions."
             return BadRequestError(text)

@@ -6,7 +6,7 @@ Rule 2: if any line is wrong, the whole file is refused. The error lists the wro
 
 Rule 3: an error never shows a word that may be a password, or a part of one.
 
-Used by ``--acl-file`` and by ``kv-cluster import``.
+Used by ``--acl-file``, ACL LOAD and ``kv-cluster import``.
 """
 
 import hashlib
@@ -69,11 +69,9 @@ class ImportedFile(NamedTuple):
     @classmethod
     def summarize(cls, path: Path, users: Iterable[User]) -> Self:
         by_name = {user.name: user for user in users}
-        text = "\n".join(f"{name} {by_name[name].text}" for name in sorted(by_name))
         hashes = [*by_name[DEFAULT_USER].passwords] if DEFAULT_USER in by_name else []
-        digest = hashlib.sha256(encode_arg(text)).hexdigest()
         # Links are not resolved, because Kubernetes gives a mounted file a new target at each edit.
-        return cls(os.path.abspath(path), digest, hashes, [*by_name])
+        return cls(os.path.abspath(path), digest_users(by_name.values()), hashes, [*by_name])
 
     @classmethod
     def decode(cls, args: Argv) -> Self:
@@ -86,6 +84,13 @@ class ImportedFile(NamedTuple):
         """Return arguments without spaces or quotes, as a plain-text request needs them."""
         words = self.path, self.digest, ",".join(self.default_hashes) or "-", *self.names
         return [quote(each, errors="surrogateescape") for each in words]
+
+
+def digest_users(users: Iterable[User]) -> str:
+    """Return a hash of a file's users and their rules. The order of the lines does not count."""
+    by_name = {user.name: user for user in users}
+    text = "\n".join(f"{name} {by_name[name].text}" for name in sorted(by_name))
+    return hashlib.sha256(encode_arg(text)).hexdigest()
 
 
 def is_acl_file(path: Path) -> bool:

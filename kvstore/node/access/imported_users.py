@@ -10,7 +10,7 @@ Rule 2: the node's own ``--acl-file`` is a source of the users that have a recor
 Rule 3: a file with the same users and rules as the node's ``--acl-file`` is a copy of it, and
 counts as that file too.
 
-This module does no I/O. ``ACL LOAD`` in ``kvstore/node/server_commands/acl_commands.py`` acts on it.
+This module does no I/O. ``kvstore/node/server_commands/acl_file_commands.py`` acts on it.
 """
 
 import json

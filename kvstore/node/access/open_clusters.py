@@ -3,46 +3,45 @@
 Rule 1: only something new is refused: a node's first start, a new cluster or a restore. A node that
 has data starts as before, because its clients may depend on being let in.
 
-Rule 2: an explicit ``user default on nopass`` in an ACL file is respected.
+Rule 2: an explicit ``user default on nopass`` in an ACL file is respected, and so is
+``--restore-unprotected``.
 
 The server and ``kv-cluster`` both call these checks. Each raises ConfigError.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
 
+from kvstore.node.access.protections import Protection, ReadSystemKey
 from kvstore.node.access.users import User, replicated_user
-from kvstore.node.persistence.snapshots import read_system_value
+from kvstore.node.persistence.snapshots import read_header, read_system_value
 from kvstore.node.persistence.state_schema import StateDbError
 from kvstore.protocol.arguments import encode_arg
 from kvstore.settings.config import ConfigError, Settings
 from kvstore.settings.container import (
-    IMAGE_ARGUMENT_VARIABLES,
     OWN_PASSWORD_VARIABLES,
-    PASSWORD_VARIABLES,
 )
 from kvstore.settings.passwords import DEFAULT_USER
-from kvstore.store.state.system_keys import HAS_NODE_PASSWORD, USER
+from kvstore.store.state.system_keys import USER
+from kvstore.version import PASSWORD_RECORD_LEVEL
 
 _GIVE_PASSWORD: Final = "Give every node --password-file FILE (with kv-cluster, after --)"
 
-# Returns the value of a system key in a backup, or None if the key is not set.
-ReadSystemKey = Callable[[bytes], bytes | None]
+_ALLOW_OPEN: Final = (
+    "To restore it open to all local users, add --restore-unprotected (with kv-cluster, before --)"
+)
 
 
 def find_unused_variable(settings: Settings, environ: Mapping[str, str]) -> str:
     """Return the name of a variable whose password does not protect these nodes, or ""."""
     if _demands_login(settings) or settings.has_first_users or settings.witness:
         return ""
-    # Redis ignores the variables of its images, so a node that replaces it does too. In our image,
-    # they have become the node's password by now.
-    if settings.redis.is_given:
-        return next(filter(environ.get, OWN_PASSWORD_VARIABLES), "")
-    flags = (name for name in IMAGE_ARGUMENT_VARIABLES if "requirepass" in environ.get(name, ""))
-    return next(filter(environ.get, (*PASSWORD_VARIABLES, *flags)), "")
+    # Variables such as REDIS_PASSWORD are usually meant for an application's own Redis. They only
+    # count in our image, where they have become the node's password by now.
+    return next(filter(environ.get, OWN_PASSWORD_VARIABLES), "")
 
 
 def check_variables(settings: Settings, environ: Mapping[str, str]) -> None:
@@ -71,19 +70,31 @@ def check_backup_file(settings: Settings, path: Path, environ: Mapping[str, str]
     """Like ``check_backup``, for a file. A pipe or a damaged file is left to the restore itself."""
     if path.is_file():
         with suppress(StateDbError, OSError):
-            check_backup(settings, partial(read_system_value, path), environ)
+            level = read_header(path).cluster_level.level
+            check_backup(settings, level, partial(read_system_value, path), environ)
 
 
-def check_backup(settings: Settings, read: ReadSystemKey, environ: Mapping[str, str]) -> None:
-    """Refuse a restore that would drop the old cluster's password, or ignore one in a variable."""
+def check_backup(
+    settings: Settings, level: int, read: ReadSystemKey, environ: Mapping[str, str]
+) -> None:
+    """Refuse a restore that may drop the old cluster's protection, or ignore a password variable.
+
+    ``level`` is the backup's cluster level, and ``read`` reads its system keys.
+    """
     default = replicated_user(DEFAULT_USER, read(USER + encode_arg(DEFAULT_USER)))
     if _demands_login(settings) or not (default and default.is_open):
         return
-    if read(HAS_NODE_PASSWORD):
-        raise ConfigError(
-            "the backup's cluster had a password, and the restored one would have none. "
-            f"{_GIVE_PASSWORD}. It may be a new password"
-        )
+    if not settings.restore_unprotected:
+        if had := [each.noun for each in Protection if read(each.key)]:
+            raise ConfigError(
+                f"the backup's cluster had {' and '.join(had)}, and the restored one would have no "
+                f"protection. {_GIVE_PASSWORD}. It may be a new password. {_ALLOW_OPEN}"
+            )
+        if level < PASSWORD_RECORD_LEVEL:
+            raise ConfigError(
+                "the backup is from before version 0.15.0, so it does not say whether its cluster "
+                f"had a password. {_GIVE_PASSWORD}. {_ALLOW_OPEN}"
+            )
     check_variables(settings, environ)
 
 

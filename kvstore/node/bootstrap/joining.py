@@ -21,6 +21,7 @@ from typing import Final
 
 from kvstore.errors import AccessError, BadRequestError
 from kvstore.node.access import open_clusters
+from kvstore.node.access.protections import REQUIRED, Protection
 from kvstore.node.access.users import User
 from kvstore.node.bootstrap import unused_data_dirs
 from kvstore.node.bootstrap.admin_client import AdminClient, request_as_client
@@ -58,7 +59,7 @@ from kvstore.settings.config import LOCAL_PORTS, ConfigError, Settings
 from kvstore.settings.validation import check_file
 from kvstore.store.state.entry_payload import encode_payload
 from kvstore.store.state.internal_entries import bootstrap_payloads
-from kvstore.store.state.system_keys import HAS_NODE_PASSWORD, USER
+from kvstore.store.state.system_keys import USER
 from kvstore.system.host_checks import is_being_restored, recorded_ports
 from kvstore.text.manual_links import NamedCluster, cluster_command
 from raft.core.membership import Identity, Member, new_id
@@ -293,7 +294,7 @@ def enter_cluster(
                 header = load()
                 reset_log_after(disk, header.applied_index, header.applied_term)
             if load or not has_log:
-                first = _first_payloads(settings.databases, users) + _password_payloads(settings)
+                first = _first_payloads(settings, users)
                 bootstrap_cluster(disk, me._replace(voter=True), first)
             cluster_id = new_id()
             log.info("bootstrapped cluster=%s", cluster_id)
@@ -509,34 +510,44 @@ def _restore(
         # The error names our copy of the backup in the data directory. Name the user's file.
         raise StateDbError(path, error.reason, _BAD_BACKUP_ADVICE) from error
     # A backup that came through a pipe could not be checked before.
-    assert state.restored_store is not None
-    open_clusters.check_backup(settings, state.restored_store.system_value, os.environ)
+    store = state.restored_store
+    assert store is not None
+    open_clusters.check_backup(settings, header.cluster_level.level, store.system_value, os.environ)
     reset_log_after(disk, header.applied_index, header.applied_term)
     log.info("restored path=%s keys=%d", path, header.keys)
     first = bootstrap_payloads(
         _restored_revision_base_ns(header.revision), is_restored=True, databases=settings.databases
     )
-    bootstrap_cluster(disk, me._replace(voter=True), first + _password_payloads(settings))
+    first += _protection_payloads(settings, store.system_version)
+    bootstrap_cluster(disk, me._replace(voter=True), first)
 
 
-def _password_payloads(settings: Settings) -> list[bytes]:
-    """Return the entry that records the node's password, so that even the first backup tells."""
-    request = [b"SYSTEM", HAS_NODE_PASSWORD, b"0", b"yes"]
-    return [encode_payload(0, request)] if settings.has_password else []
+def _protection_payloads(settings: Settings, find_version: Callable[[bytes], int]) -> list[bytes]:
+    """Return the entries by which a new cluster requires the protections of its first node.
+
+    ``find_version`` returns the version of a system key in a restored state, or 0.
+    """
+    payloads = []
+    for each in Protection:
+        version, text = find_version(each.key), REQUIRED if each.is_enforced(settings) else b""
+        if version or text:
+            payloads.append(encode_payload(0, [b"SYSTEM", each.key, b"%d" % version, text]))
+    return payloads
 
 
-def _first_payloads(databases: int, users: Sequence[User]) -> list[bytes]:
+def _first_payloads(settings: Settings, users: Sequence[User]) -> list[bytes]:
     """Return the first log entries of a new cluster that has these ACL users.
 
-    The users come before the entry that sets the internal key PEER_AUTH_REQUIRED. So a node that
-    sees that key knows that it has the initial users too, and can admit clients.
+    The users and protections come before the entry that sets the internal key PEER_AUTH_REQUIRED.
+    So a node that sees that key knows that it has them too, and can admit clients.
     """
     now_ns = time.time_ns()
-    level, *others = bootstrap_payloads(now_ns, is_restored=False, databases=databases)
+    level, *others = bootstrap_payloads(now_ns, is_restored=False, databases=settings.databases)
     requests = (
         [b"SYSTEM", USER + encode_arg(u.name), b"0", encode_arg(u.stored_text)] for u in users
     )
-    return [level, *(encode_payload(now_ns // 1_000_000, argv) for argv in requests), *others]
+    user_payloads = (encode_payload(now_ns // 1_000_000, argv) for argv in requests)
+    return [level, *user_payloads, *_protection_payloads(settings, lambda _: 0), *others]
 
 
 def _restored_revision_base_ns(revision: int) -> int:

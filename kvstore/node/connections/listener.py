@@ -481,7 +481,7 @@ class TCPServer(LimitedTCPServer):
             if isinstance(sock, TlsSocket):
                 sock.handshake(TLS_HANDSHAKE_S)
             sock.settimeout(None)
-            if isinstance(sock, TlsSocket) or settings.access_optional:
+            if isinstance(sock, TlsSocket) or self.service.access.is_tls_optional:
                 return sock
             _refuse_plaintext(sock, settings.advertise_peer_port)
         except OSError as error:

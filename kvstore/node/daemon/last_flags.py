@@ -41,7 +41,7 @@ SHARED_VARIABLE: Final = "_KV_SHARED_FLAGS"
 # the node's directory. The other flags matter only until a new node has entered a cluster.
 _NOT_REPEATED: Final = (
     *("--node-id", "--data-dir"),
-    *("--primary", "--bootstrap-expect", "--join", "--restore-from"),
+    *("--primary", "--bootstrap-expect", "--join", "--restore-from", "--restore-unprotected"),
 )
 PORT_FLAGS: Final = ("--port", "--peer-port")
 # If the file ``lock`` ends with these bytes (an empty line), the file ``last-flags`` is up to date.

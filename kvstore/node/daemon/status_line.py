@@ -6,7 +6,6 @@ that word.
 Runs on thread ``server-cron``.
 """
 
-from kvstore.health.node_checks import unready_reason
 from kvstore.node.server_commands.admin_commands import NodeRole
 from kvstore.node.service.health_report import HealthReport
 from kvstore.system.sd_notify import is_supervised, show_status
@@ -21,7 +20,7 @@ class StatusLine:
     def update(self, report: HealthReport) -> None:
         if not is_supervised():
             return
-        if reason := unready_reason(report.status):
+        if reason := report.unready_reason:
             line = f"Not ready: {reason}"
         else:
             line = f"Ready, as {NodeRole.of(report.status).lower()}. {report.headline}"

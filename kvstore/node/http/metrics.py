@@ -14,7 +14,6 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.health.node_checks import unready_reason
 from kvstore.node.memory.resident_memory import resident_bytes
 from kvstore.node.server_commands.admin_commands import NodeRole
 from kvstore.node.service.health_report import HealthReport, health_report
@@ -210,7 +209,7 @@ def _counters(service: Service) -> Iterator[tuple[str, float]]:
 
 def _gauges(service: Service, health: HealthReport) -> Iterator[tuple[str, float]]:
     status = health.status
-    yield "kv_up", not unready_reason(status)
+    yield "kv_up", not health.unready_reason
     yield "kv_is_primary", NodeRole.of(status) == NodeRole.PRIMARY
     yield "kv_is_witness", status.is_witness
     yield "kv_has_trouble", bool(health.trouble)

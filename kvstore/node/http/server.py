@@ -212,7 +212,7 @@ class _Router(BaseHttpHandler):
         status = node.status()
         if status.is_witness:
             raise self.not_ready_error(NO_DATA_AT_WITNESS)
-        if reason := unready_reason(status):
+        if reason := self.service.access.explain_closure() or unready_reason(status):
             raise self.not_ready_error(reason)
         if needs_primary and not node.is_leader:
             name = status.leader.node_id if status.leader else "another node"

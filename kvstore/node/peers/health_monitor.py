@@ -35,7 +35,7 @@ EXPIRY_S: Final = 3.5  # a report, normally sent each second, expires after this
 _ERRORS: Final = frozenset(
     (
         *(Code.STRANDED, Code.TWO_CLUSTERS, Code.CERTIFICATE, Code.PASSWORD_FILE),
-        *(Code.BACKUP_FAILS, Code.BACKUP_COPY_FAILS),
+        *(Code.BACKUP_FAILS, Code.BACKUP_COPY_FAILS, Code.NODE_CLOSED),
     )
 )
 

@@ -1,58 +1,42 @@
-"""AUTH and ACL.
+"""AUTH and ACL, except for ``kvstore/node/server_commands/acl_file_commands.py``.
 
 The handlers follow the conventions of ``kvstore/node/server_commands/server_commands.py``. Users are
 defined in ``kvstore/node/access/users.py``.
-
-ACL SETUSER is not logged as it was sent. The node applies the rules first, and writes the resulting
-user definition to the Raft log. So the log has no password in clear text, and nodes of different
-versions can't interpret the rules differently.
 """
 
 import logging
-import os
 import secrets
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import chain
 from operator import attrgetter, itemgetter
-from pathlib import Path
 from typing import Final
 
-from kvstore.errors import BadRequestError, NoPrimaryError, NotYetKnownError
-from kvstore.node.access.acl_file import (
-    AclFileError,
-    ImportedFile,
-    has_administrator,
-    read_acl_file,
-)
+from kvstore.errors import BadRequestError, NoPrimaryError
 from kvstore.node.access.command_rules import CATEGORIES, categories_of
 from kvstore.node.access.copied_passwords import suspects, without_hashes
-from kvstore.node.access.file_users import first_text
-from kvstore.node.access.imported_users import add_source, read_sources
-from kvstore.node.access.users import User, hash_password, new_user, replicated_user, with_rules
+from kvstore.node.access.users import User, hash_password, new_user, with_rules
 from kvstore.node.client_state.client import Client
 from kvstore.node.peers.cluster_query import ClusterQuery
 from kvstore.node.server_commands.registration import handles
 from kvstore.node.server_commands.subcommands import check_max_args
 from kvstore.node.service.service import Service
+from kvstore.node.service.user_writer import UserWriter
 from kvstore.protocol.arguments import (
     decode_arg,
     encode_arg,
     parse_int,
     printable,
     syntax_error,
-    wrong_arity,
 )
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import OK, Argv, Double, Reply, SetReply
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.store.commands import registry
 from kvstore.store.state.entry_payload import decode_argvs, encode_argvs
-from kvstore.store.state.system_keys import FILE_USER, IMPORTED_USER, OLD_DEFAULT_USER, USER
-from kvstore.version import USER_SOURCES_LEVEL
+from kvstore.store.state.system_keys import OLD_DEFAULT_USER
 
 log = logging.getLogger(__name__)
 
@@ -67,7 +51,7 @@ def auth(client: Client, argv: Argv) -> Reply:
     access = client.service.access
     if len(argv) == 2:
         default = access.find_user(DEFAULT_USER)
-        if default is not None and not default.needs_password:
+        if default is not None and not (default.needs_password or access.explain_closure()):
             raise BadRequestError(
                 "AUTH <password> called without any password configured for the default user. Are "
                 "you sure your configuration is correct?"
@@ -83,50 +67,19 @@ def auth(client: Client, argv: Argv) -> Reply:
 def _all_users(client: Client) -> list[User]:
     service = client.service
     service.proposer.try_catch_up()
-    with service.machine.lock:
-        names = {DEFAULT_USER, *map(decode_arg, service.store.user_names())}
-    return [user for name in sorted(names) if (user := service.access.find_user(name)) is not None]
+    return [*filter(None, map(service.access.find_user, UserWriter(service).list_names()))]
 
 
-def _update_user(
-    service: Service, name: bytes, change: Callable[[User | None], User | None]
-) -> bool:
-    """Replace a user with ``change(user)``, or delete it if that returns None.
-
-    ``change`` gets the user as it is stored in the replicated state. That does not include
-    passwords from this node's --password-file or ``requirepass``. Return False if nothing has
-    changed.
-    """
-
-    def change_text(old: bytes) -> bytes | None:
-        new = change(replicated_user(decode_arg(name), old))
-        if new is None:
-            return b"" if old else None
-        level = service.store.cluster_level.level
-        if level < new.level:
-            raise NotYetKnownError.at(level, new.level)
-        text = encode_arg(new.stored_text)
-        return None if text == old else text
-
-    update = service.proposer.update_system_key
-    # Before a user's first change, save the rules that it got from the ACL file. A later comparison
-    # with this copy shows whether the file was edited.
-    if line := first_text(service.store, name):
-        update(FILE_USER + name, lambda old: None if old else line)
-    return update(USER + name, change_text)
-
-
-def _apply_rules(service: Service, name: bytes, rules: Sequence[bytes]) -> bool:
+def _apply_rules(service: Service, name: str, rules: Sequence[bytes]) -> bool:
     """Apply the rules of ACL SETUSER, and return whether the user has changed.
 
     Raises KVError or a RaftError.
     """
-    if name != DEFAULT_USER.encode():
-        return _update_user(
-            service, name, lambda old: with_rules(old or new_user(decode_arg(name)), rules)
-        )
+    writer = UserWriter(service)
+    if name != DEFAULT_USER:
+        return writer.update(name, lambda old: with_rules(old or new_user(name), rules))
     own = service.access.node_hashes
-    is_changed = _update_user(service, name, partial(_changed_default_user, rules, own))
+    is_changed = writer.update(name, partial(_changed_default_user, rules, own))
     # Data from below level 11 may have a node's configured passwords in the replicated default user,
     # where they outlive the configuration. OLD_DEFAULT_USER lists the passwords that may be such
     # copies. A password that this command sets is intended, so take it off that list.
@@ -151,11 +104,29 @@ def _changed_default_user(rules: Sequence[bytes], own: Collection[str], old: Use
             "variable: remove it there"
         )
     new = with_rules(old, rules)
+    if new.is_on and _means_to_revoke(rules, old) and {*own} - {*new.passwords}:
+        raise BadRequestError(
+            "Nothing was changed, because the password from --password-file, requirepass or a "
+            "variable would stay valid: change it there. To add a password, or to remove another "
+            "one, use >PASSWORD or <PASSWORD"
+        )
     # ACL LIST includes the hashes of this node's configured passwords, and tools feed that output
     # back into ACL SETUSER. Drop such hashes, so that a local password is not replicated by
     # accident.
     echoed = {*own} - {*old.passwords} - _hashes_of(rules, b">")
     return replace(new, passwords=tuple(each for each in new.passwords if each not in echoed))
+
+
+def _means_to_revoke(rules: Sequence[bytes], old: User) -> bool:
+    """Whether these rules are meant to end all passwords that the user ``default`` accepts.
+
+    There are two exceptions. With ``reset``, the rules define the stored user anew, as an imported
+    line does. And ``resetpass`` alone removes the stored passwords, if there are any.
+    """
+    keywords = {rule.lower() for rule in rules}
+    if b"reset" in keywords or (keywords == {b"resetpass"} and old.passwords):
+        return False
+    return not keywords.isdisjoint((b"resetpass", b"nopass"))
 
 
 def _hashes_of(rules: Sequence[bytes], sign: bytes) -> set[str]:
@@ -164,15 +135,15 @@ def _hashes_of(rules: Sequence[bytes], sign: bytes) -> set[str]:
     return {*map(decode_arg if sign == b"!" else hash_password, rests)}
 
 
-def _log_change(client: Client, what: str, name: bytes) -> None:
-    by = client.user.name if client.user else ""
-    log.info("user %s user=%s by=%s from=%s", what, printable(name), by, client.socket.origin)
+def log_change(client: Client, what: str, name: str) -> None:
+    by, shown = client.user.name if client.user else "", printable(encode_arg(name))
+    log.info("user %s user=%s by=%s from=%s", what, shown, by, client.socket.origin)
 
 
 @handles("ACL SETUSER")
 def _set_user(client: Client, argv: Argv) -> Reply:
-    if _apply_rules(client.service, argv[2], argv[3:]):
-        _log_change(client, "set", argv[2])
+    if _apply_rules(client.service, name := decode_arg(argv[2]), argv[3:]):
+        log_change(client, "set", name)
     return OK
 
 
@@ -187,7 +158,7 @@ def repair_user(service: Service, argv: Argv, host: str) -> None:
     # Write the audit message first, because the change may be committed even if the calls below
     # raise.
     log.warning("user repair by the cluster secret user=%s from=%s", printable(argv[2]), host)
-    _apply_rules(service, argv[2], argv[3:])
+    _apply_rules(service, decode_arg(argv[2]), argv[3:])
     service.admin_changes.announce()
 
 
@@ -198,115 +169,11 @@ def _delete_users(client: Client, argv: Argv) -> Reply:
     if client.user is not None and encode_arg(client.user.name) in argv[2:]:
         client.close_after_reply()
     count = 0
-    for name in argv[2:]:
-        if _delete_user(client.service, name):
-            _log_change(client, "deleted", name)
+    for name in map(decode_arg, argv[2:]):
+        if UserWriter(client.service).delete(name):
+            log_change(client, "deleted", name)
             count += 1
     return count
-
-
-def _delete_user(service: Service, name: bytes) -> bool:
-    """Delete a user, and return whether it existed. A later user of that name has no sources."""
-    existed = _update_user(service, name, lambda _: None)
-    _clear_key(service, IMPORTED_USER + name)
-    return existed
-
-
-def _clear_key(service: Service, key: bytes) -> None:
-    if service.store.system_value(key):
-        service.proposer.update_system_key(key, lambda old: b"" if old else None)
-
-
-@handles("ACL LOAD")
-def _load_users(client: Client, argv: Argv) -> Reply:
-    if len(argv) == 2:
-        return _reject_acl_file(client, argv)
-    if error := client.service.access.refusal(client, [b"ACL", b"DELUSER", b"name"]):
-        raise error
-    return _revoke_unlisted_users(client, argv)
-
-
-def _revoke_unlisted_users(client: Client, argv: Argv) -> Reply:
-    """Execute the ACL LOAD of an import: delete the users that its file no longer lists.
-
-    The user ``default`` only loses the file's passwords. The reply has two lists: the revoked
-    users, and the unlisted users who stay because they came from another file of the same name.
-    Raises KVError or a RaftError, and is then safe to repeat.
-    """
-    if len(argv) < 5:
-        raise wrong_arity("acl|load")
-    service, file = client.service, ImportedFile.decode(argv[2:])
-    service.proposer.catch_up_for_change(None)
-    users = {user.name: user for user in _all_users(client)}
-    paths, node_file = _list_paths_of(file, service.settings.acl_file), service.settings.acl_file
-    revoked: dict[str, set[str]] = {}  # each user with the hashes that the file gave it
-    kept = []
-    for name in sorted(users.keys() - {*file.names}):
-        sources = read_sources(service.store, name, node_file)
-        if matching := paths & sources.keys():
-            revoked[name] = {each for path in matching for each in sources[path]}
-        elif name != DEFAULT_USER and Path(file.path).name in {Path(p).name for p in sources}:
-            kept.append(name)
-    _check_administrator_stays(users, revoked, service.access.node_hashes)
-    if service.store.cluster_level.level >= USER_SOURCES_LEVEL:
-        for name in file.names:
-            key, add = IMPORTED_USER + encode_arg(name), partial(add_source, file, name)
-            service.proposer.update_system_key(key, add)
-    # The caller's own user goes last, so that it can repeat an interrupted import.
-    own_name = client.user.name if client.user else ""
-    is_node_file = node_file is not None and os.path.abspath(node_file) in paths
-    for name in sorted(revoked, key=lambda name: name == own_name):
-        if name == own_name != DEFAULT_USER:
-            client.close_after_reply()
-        _revoke_user(client, encode_arg(name), revoked[name], is_node_file=is_node_file)
-    return [[printable(encode_arg(name)).encode() for name in each] for each in (revoked, kept)]
-
-
-def _list_paths_of(file: ImportedFile, node_file: Path | None) -> set[str]:
-    """Return the path of an imported file, and that of the node's ACL file if the two are equal."""
-    if node_file is not None:
-        with suppress(AclFileError):
-            own = ImportedFile.summarize(
-                node_file, (each.user for each in read_acl_file(node_file))
-            )
-            if own.digest == file.digest:
-                return {file.path, own.path}
-    return {file.path}
-
-
-def _check_administrator_stays(
-    users: Mapping[str, User], revoked: Mapping[str, set[str]], node_hashes: Collection[str]
-) -> None:
-    staying = [user for name, user in users.items() if name not in revoked]
-    if DEFAULT_USER in revoked:
-        staying.append(_drop_passwords(revoked[DEFAULT_USER] - {*node_hashes}, users[DEFAULT_USER]))
-    if revoked and not has_administrator(staying):
-        names = printable(encode_arg(", ".join(revoked)))
-        raise BadRequestError(
-            f"no user was deleted, because no administrator could log in without {names}. Add a "
-            "line for a user with a password and +@all"
-        )
-
-
-def _drop_passwords(hashes: Collection[str], user: User | None) -> User:
-    assert user is not None
-    return replace(user, passwords=tuple(each for each in user.passwords if each not in hashes))
-
-
-def _revoke_user(
-    client: Client, name: bytes, hashes: Collection[str], *, is_node_file: bool
-) -> None:
-    service = client.service
-    if name == DEFAULT_USER.encode():
-        # Redis resets this user to ``nopass``. That would open the cluster.
-        _update_user(service, name, partial(_drop_passwords, hashes))
-        _clear_key(service, IMPORTED_USER + name)
-        _log_change(client, "set", name)
-    else:
-        _delete_user(service, name)
-        _log_change(client, "deleted", name)
-    if is_node_file:
-        _clear_key(service, FILE_USER + name)
 
 
 def _find_user(client: Client, name: bytes) -> User | None:
@@ -434,15 +301,6 @@ def _describe_denial(age_ms: int, fields: Argv) -> Reply:
         b"timestamp-created": created_us // 1000,
         b"timestamp-last-updated": updated_us // 1000,
     }
-
-
-@handles("ACL SAVE")
-def _reject_acl_file(client: Client, argv: Argv) -> Reply:
-    raise BadRequestError(
-        "This Redis instance is not configured to use an ACL file. You may want to specify users via the "
-        "ACL SETUSER command and then issue a CONFIG REWRITE (assuming you have a Redis configuration file "
-        "set) in order to store users in the Redis configuration."
-    )
 
 
 @handles("ACL GENPASS")

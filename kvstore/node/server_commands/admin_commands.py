@@ -28,7 +28,6 @@ from kvstore.errors import (
 )
 from kvstore.health.codes import Code
 from kvstore.health.long_steps import Step, StepProgress, share_done
-from kvstore.health.node_checks import unready_reason
 from kvstore.health.problems import Problem, to_json
 from kvstore.node.backups.backup_state import BackupState
 from kvstore.node.client_state.client import Client
@@ -162,7 +161,7 @@ def _status_fields(
     progress: StepProgress | None = None,
 ) -> dict[str, object]:
     status = health.status
-    primary, unready = status.leader, unready_reason(status)
+    primary, unready = status.leader, health.unready_reason
     applied_index, state_hash = applied_index_and_hash(store)
     return {
         "status": "OK",

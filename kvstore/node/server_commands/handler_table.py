@@ -9,6 +9,7 @@ from typing import Final
 
 from kvstore.node.server_commands import (  # noqa: F401
     acl_commands,
+    acl_file_commands,
     admin_commands,
     client_commands,
     config_commands,

@@ -271,7 +271,8 @@ def _describe_state(service: Service) -> str:
     if service.is_stopping and found is not Availability.UNAVAILABLE:
         return "STOPPING"
     is_redirecting = not (service.node.is_leader or service.serves_as_secondary)
-    if service.settings.witness or (is_redirecting and found is Availability.SERVING):
+    has_no_service = service.settings.witness or service.access.explain_closure()
+    if has_no_service or (is_redirecting and found is Availability.SERVING):
         return Availability.UNAVAILABLE.name
     return found.name
 
@@ -314,8 +315,8 @@ def _proxy(client: Client, argv: Argv) -> Reply:
         service.access.log_in_as_default(client)
     client.is_proxied = True
     is_logged_in = client.user is not None
-    is_serving = (
-        service.node.internal.availability() is Availability.SERVING and not service.is_stopping
+    is_serving = service.node.internal.availability() is Availability.SERVING and not (
+        service.is_stopping or service.access.explain_closure()
     )
     return [
         *(_id(client, argv), service.settings.request_bytes_max),

@@ -2,10 +2,14 @@
 
 from collections.abc import Mapping
 
-from kvstore.errors import BadRequestError
 from kvstore.node.client_state.client import Client
 from kvstore.node.server_commands.registration import SUBCOMMAND_HANDLERS
-from kvstore.protocol.arguments import matches_arity, printable, wrong_arity, wrong_subcommand
+from kvstore.protocol.arguments import (
+    matches_arity,
+    unknown_subcommand,
+    wrong_arity,
+    wrong_subcommand,
+)
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.store.commands.registry import COMMANDS
 
@@ -30,7 +34,7 @@ def run_subcommand(
     name = argv[1].upper()
     if name not in table.arities:
         advice = (alternatives or {}).get(name, f"Try {command} HELP.")
-        raise BadRequestError(f"unknown subcommand '{printable(argv[1])}'. {advice}")
+        raise unknown_subcommand(argv, advice)
     if not matches_arity(table.arities[name], argv):
         raise wrong_arity(f"{command}|{name.decode()}")
     if name == b"HELP":

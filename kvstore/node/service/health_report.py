@@ -19,6 +19,7 @@ from kvstore.health.node_checks import (
     NodeFacts,
     node_problems,
     trouble_text,
+    unready_reason,
 )
 from kvstore.health.problems import Problem, beside_a_majority, headline, merge, tolerance_text
 from kvstore.node.backups.backup_state import is_backup_node
@@ -55,6 +56,12 @@ class HealthReport(NamedTuple):
     def trouble(self) -> str:
         """A description of this node's problems, or an empty string if it has none."""
         return trouble_text((*self.own, *self.from_primary))
+
+    @property
+    def unready_reason(self) -> str:
+        """Why this node is not ready, or an empty string if it is."""
+        closures = (each.text for each in self.own if each.code == Code.NODE_CLOSED)
+        return next(closures, "") or unready_reason(self.status)
 
     @property
     def failures_tolerated(self) -> int:
@@ -133,13 +140,14 @@ def check_health(service: Service, status: NodeStatus) -> HealthReport:
 def _facts(service: Service, status: NodeStatus) -> NodeFacts:
     settings, pause = service.settings, service.pause.current
     error, shards = service.rdb_saver.last_error, service.routing.other_shards
-    saves = {
+    alarms = {
+        Code.NODE_CLOSED: service.access.explain_closure(),
         Code.RDB_SAVE_FAILS: error
-        and f"{service.settings.redis_files.dbfilename} was not written: {error}"
+        and f"{service.settings.redis_files.dbfilename} was not written: {error}",
     }
     return NodeFacts(
         status=status,
-        alarms=service.health.alarms | saves,
+        alarms=service.health.alarms | alarms,
         heartbeat_s=settings.heartbeat_interval_s,
         data_bytes=service.memory.unevictable_bytes,
         data_bytes_max=data_bytes_max(service.memory.bytes_max),

@@ -14,6 +14,7 @@ from typing import Final, Protocol
 from kvstore.errors import KVError, NoPrimaryError, NoSpaceError, OutOfMemoryError
 from kvstore.health.codes import Code
 from kvstore.node.access.access_control import AccessControl, AclClient
+from kvstore.node.access.protections import Protection
 from kvstore.node.backups.backup_state import BACKUPS_MESSAGE, BackupState, PeerBackups
 from kvstore.node.feeds.blocking.blocked_client import BlockedClient
 from kvstore.node.feeds.blocking.blocked_clients import BlockedClients
@@ -169,7 +170,9 @@ class Service:
         self._heap_trimmer = HeapTrimmer()
         self.defragmenter = Defragmenter(machine, self.statistics.recent)
         self.stopping_nodes = StoppingNodes(node, self.dependencies.on_stopping)
-        self.access = AccessControl(machine, settings, lambda: self.has_caught_up)
+        self.access = AccessControl(
+            machine, settings, lambda: self.has_caught_up, lambda: self.is_only_member
+        )
         self._attach_to_machine()
         self.pause = ClientPause(machine, node.cluster_clock.now_ms)
         self.memory = MemoryLimit(node, machine, lambda: self.has_caught_up)
@@ -297,7 +300,7 @@ class Service:
         notice = encode_payload(0, [_COMPACTING])
         machine.compactions.notify_others = lambda: node.peers.broadcast(notice)
         hooks = machine.local.system_key_hooks
-        hooks.add(self.on_acl_change, USER)
+        hooks.add(self.on_acl_change, USER, *(each.key for each in Protection))
         hooks.add(self._on_migration_change, MIGRATION_KEY)
 
     def _collect_message_handlers(self) -> dict[bytes, Callable[..., object]]:
@@ -464,6 +467,12 @@ class Service:
     def has_caught_up(self) -> bool:
         """Whether this node has applied everything that was committed before it started."""
         return self.node.internal.has_caught_up_once
+
+    @property
+    def is_only_member(self) -> bool:
+        """Whether the cluster consists of this node alone."""
+        member_ids = [each.member_id for each in self.node.membership.members]
+        return member_ids == [self.node.identity.member_id]
 
     @property
     def serves_as_secondary(self) -> bool:

@@ -14,8 +14,6 @@ Rule 3: data from below level 11 may have copies of node passwords in the replic
 primary deletes the copies. Deleting a copy must not lock clients out. So the primary first checks
 that the password is configured on every node other than a witness.
 
-Rule 4: the primary records in the state whether it has a node password, so that backups tell.
-
 ``check`` runs on the thread ``watchdog``.
 """
 
@@ -33,9 +31,8 @@ from kvstore.node.access.copied_passwords import suspects, without_hashes
 from kvstore.node.service.service import Service
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.store.state.entry_payload import encode_payload
-from kvstore.store.state.system_keys import HAS_NODE_PASSWORD, OLD_DEFAULT_USER, USER
+from kvstore.store.state.system_keys import OLD_DEFAULT_USER, USER
 from kvstore.text.progress_reports import pluralize
-from kvstore.version import PASSWORD_RECORD_LEVEL
 from raft.core.errors import RaftError
 from raft.core.membership import Member, MemberId
 
@@ -90,22 +87,10 @@ class PasswordChecks:
             alarm = f"{what} {' and '.join(differing)}"
         service.health.set_alarm(Code.PASSWORDS_DIFFER, alarm)
         if service.has_caught_up:
-            self._record_password()
             if self._node.is_leader and all(heard.get(each, each.witness) for each in others):
                 with suppress(KVError, RaftError):  # the next check tries again
                     self._remove_copies(hashes)
             service.health.set_alarm(Code.PASSWORD_COPIED, self._copies_alarm() if hashes else "")
-
-    def _record_password(self) -> None:
-        """On the primary, update HAS_NODE_PASSWORD if the node's settings have changed."""
-        service = self._service
-        if service.store.cluster_level.level < PASSWORD_RECORD_LEVEL:
-            return
-        wanted = b"yes" if service.settings.has_password else b""
-        is_current = (service.store.system_value(HAS_NODE_PASSWORD) or b"") == wanted
-        if self._node.is_leader and not (is_current or service.settings.witness):
-            with suppress(KVError, RaftError):  # the next check tries again
-                service.proposer.update_system_key(HAS_NODE_PASSWORD, lambda _: wanted)
 
     def _send(self, others: Sequence[Member], fingerprint: bytes) -> None:
         now_s = self._service.clock.now_s()

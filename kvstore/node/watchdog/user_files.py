@@ -7,12 +7,12 @@ user. The replicated state remembers the line that was last applied for each use
 Rule 1: a single node that runs from a redis.conf applies changed lines at its start, before it
 admits any client.
 
-Rule 2: the nodes of a cluster never apply changed lines, because a node with an outdated file would
-undo a revocation. They report each change as a problem until the user matches its line, for example
-after ``kv-cluster import``.
+Rule 2: a node of a cluster applies changed lines at its start only if its ACL file was edited, because
+an outdated copy would undo a revocation (``kvstore/node/access/file_history.py``). It reports every
+other change as a problem until the user matches its line, for example after ``ACL LOAD``.
 
-Rule 3: a line may give a password to a user who had none. After its next start, the node demands a
-password for that user, even before the line is imported. The operator must still be able to log in
+Rule 3: a line may give a password to a user who had none. If its next start can't apply the line, the
+node still demands a password for that user. The operator must still be able to log in
 to run the import. So the node also accepts the passwords in some lines that are not imported yet,
 called *early lines*. Protected mode still applies to such a login, as it does to a login without a
 password. These lines are early lines:
@@ -41,16 +41,24 @@ from kvstore.health.codes import Code
 from kvstore.node.access.access_control import open_users_warning
 from kvstore.node.access.acl_file import (
     AclFileError,
+    digest_users,
     has_administrator,
     is_default_without_password,
     read_user_lines,
 )
 from kvstore.node.access.file_users import HELD, LineChange, line_changes, recorded_names
-from kvstore.node.access.users import User, replicated_user
+from kvstore.node.access.users import User
 from kvstore.node.service.service import Service
+from kvstore.node.service.user_writer import UserWriter
 from kvstore.protocol.arguments import decode_arg, encode_arg, printable
 from kvstore.settings.passwords import DEFAULT_USER
-from kvstore.store.state.system_keys import FILE_USER, OLD_DEFAULT_USER, PEER_AUTH_REQUIRED, USER
+from kvstore.store.state.system_keys import (
+    ACL_FILE_HISTORY,
+    FILE_USER,
+    OLD_DEFAULT_USER,
+    PEER_AUTH_REQUIRED,
+    USER,
+)
 from kvstore.version import PASSWORD_SOURCES_LEVEL
 from raft.core.errors import RaftError
 from raft.status import AlarmKind
@@ -71,22 +79,22 @@ class UserFiles:
         settings, store = service.settings, service.store
         self._settings = settings
         self._lines = lines
-        # Whether this node applies changes in its ACL file or redis.conf automatically. Only a
-        # standalone node does. Once other nodes have joined, it just reports the changes, even if
-        # it is still configured as standalone.
+        self._writer = UserWriter(service, forward_to_leader=True)
+        # Whether this node applies all changes in its ACL file or redis.conf (rule 1). Once other
+        # nodes have joined, rule 2 holds, even if it is still configured as standalone.
         self._applies = settings.redis.is_single_node and len(service.node.membership.members) <= 1
         # Whether the state is from below level 11, and so has no records of the applied lines.
         self._is_upgrade = store.cluster_level.level < PASSWORD_SOURCES_LEVEL
         # An empty state has only the user ``default``, who needs no password. A client that
-        # connected now would stay logged in after the real users arrive. So if the state is empty
-        # and the cluster may have users, admit no client until the node has caught up with the log.
+        # connected now would be served, although the cluster may have users or require a password.
+        # So if the state is empty, admit no client until the node has caught up with the log.
         is_empty = not store.system_value(PEER_AUTH_REQUIRED)
         if self._applies:
             self._must_wait = is_empty or self._is_upgrade or bool(lines or self._recorded_names())
         else:
-            may_have_users = settings.has_first_users or settings.redis.is_single_node
-            self._must_wait = is_empty and may_have_users and not settings.witness
+            self._must_wait = (is_empty and not settings.witness) or self._is_edited()
         self._has_started = False
+        self._has_applied_edits = False
         # The inputs of the last complete ``check``: the ACL file's content, the users and the
         # passwords. ``check`` does nothing while these are unchanged.
         self._checked: object = None
@@ -105,18 +113,17 @@ class UserFiles:
             outage = (each.text for each in alarms if each.kind is AlarmKind.NOT_SERVING)
             return "; ".join((_AWAITS_LOG, *outage))
         if self._must_wait and len(service.node.membership.members) > 1:
-            # This node is no longer alone: other nodes have joined it. Only a single node applies
-            # edits of the ACL file by itself, so from now on just report them.
-            self._applies = False
+            self._applies = False  # Other nodes have joined this one.
         is_due = self._must_wait and self._applies
         if is_due and service.store.cluster_level.level < PASSWORD_SOURCES_LEVEL:
             return "this node can't apply the users of its files yet: it is raising its level"
-        if is_due:
+        if self._must_wait:
             try:
-                self._apply_changes()
+                if is_due:
+                    self._apply_changes()
+                self._apply_edits()
             except (KVError, RaftError) as error:
                 return f"this node can't apply the users of its files yet: {error}"
-        if self._must_wait:
             # Save the state with its ACL users now. A node that restarts with an empty state admits
             # no client until it has caught up with the log. If the majority were lost by then,
             # nobody could ever connect to rescue the node's data.
@@ -174,10 +181,13 @@ class UserFiles:
         if settings.witness or not (has_files and self._has_started and service.has_caught_up):
             return
         store, hashes = service.store, service.access.node_hashes
-        inputs = self._file_content(), store.acl_revision, hashes, self._recorded_names()
+        history = store.system_version(ACL_FILE_HISTORY)
+        inputs = self._file_content(), store.acl_revision, hashes, self._recorded_names(), history
         if inputs == self._checked:
             return
         with suppress(KVError, RaftError):  # the next check tries again
+            # After a crash, only the log shows that the file was edited, so the start may miss it.
+            self._apply_edits()
             service.health.set_alarm(Code.ACL_FILE, self._compare())
             self._checked = inputs
         self._report_open_users()
@@ -206,6 +216,7 @@ class UserFiles:
                 self._write(FILE_USER, each.name, _text(each.line))
             elif not each.is_harmless:
                 unapplied.append(each)
+        self._record_if_in_effect(lines)
         access.locked_names &= {each.name for each in unapplied if each.locks}
         if access.early_lines:
             self._drop_early_lines(unapplied)
@@ -244,6 +255,46 @@ class UserFiles:
 
     # ---- Both ----
 
+    def _is_edited(self) -> bool:
+        """Whether the ACL file was up to date, and has been changed before this start.
+
+        A file without users may just be missing, invalid or half written, so it never counts.
+        """
+        member_id = self._service.node.identity.member_id
+        has_users = self._settings.acl_file is not None and bool(self._lines)
+        history = self._writer.read_history()
+        return has_users and history.is_edit(digest_users(self._lines), member_id)
+
+    def _apply_edits(self) -> None:
+        """Apply the edits that the ACL file had at this start, as rule 2 says, unless that is done.
+
+        Raises KVError or a RaftError.
+        """
+        if self._has_applied_edits:
+            return
+        if self._is_edited() and not self._applies:
+            history, changes = self._writer.read_history(), self._changes(self._lines)
+            lines = [each.line for each in changes if each.line and not each.is_held]
+            lines = [
+                each for each in lines if not history.is_revival(each, self._writer.find(each.name))
+            ]
+            removals = {
+                each.name: each.record.passwords
+                for each in changes
+                if each.record and not each.line
+            }
+            if self._writer.leaves_administrator(lines, removals):
+                for name in self._writer.apply_lines(lines, removals):
+                    shown = printable(encode_arg(name))
+                    log.warning("user changed user=%s: its line was edited or removed", shown)
+        self._record_if_in_effect(self._lines)
+        self._has_applied_edits = True
+
+    def _record_if_in_effect(self, lines: Sequence[User]) -> None:
+        """Record this node's ACL file as the current version, if none of its lines has changed."""
+        if self._settings.acl_file is not None and lines and not self._changes(lines):
+            self._writer.record_own_version(lines)
+
     def _report_open_users(self) -> str:
         """Set or clear the alarm about users that need no password, and return its text."""
         if not self._settings.redis.is_given:
@@ -268,7 +319,7 @@ class UserFiles:
         next start on. The cluster does not know that password yet, so the operator could not log in
         to run ``kv-cluster import``. See rule 3 in the module's docstring.
         """
-        store, has_node_password = self._service.store, bool(self._service.access.node_hashes)
+        has_node_password = bool(self._service.access.node_hashes)
         if not unapplied:
             return {}
         closing = [
@@ -276,11 +327,7 @@ class UserFiles:
             for each in unapplied
             if each.is_open and each.locks and not (each.name == DEFAULT_USER and has_node_password)
         ]
-        with self._service.machine.metadata_lock():
-            names = {DEFAULT_USER, *map(decode_arg, store.user_names())}
-        users = (
-            replicated_user(name, store.system_value(USER + encode_arg(name))) for name in names
-        )
+        users = map(self._writer.find, self._writer.list_names())
         # Check whether all administrators are locked out. That can happen if ``kv-cluster import``
         # is interrupted after restricting ``default``, but before adding the new administrator.
         is_stuck = not (has_node_password or has_administrator(filter(None, users)))

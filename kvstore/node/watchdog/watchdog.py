@@ -14,7 +14,8 @@
 7. If --databases asks for more databases than there are, the increase is proposed.
 8. If the archived log takes disk space that the node needs, its oldest segments are deleted.
 9. If a ``save`` point is reached, a thread writes ``dump.rdb``.
-10. If the nodes' passwords differ, or the users do not match the ACL file, that is reported.
+10. If the nodes' passwords or protections differ, or the users do not match the ACL file, that is
+    reported.
 11. If a member has no Raft connection, it is asked whether it is still loading its data.
 12. If Python or its packages have changed, the node checks again that it has what it needs.
 
@@ -42,6 +43,7 @@ from kvstore.node.service.service import Service
 from kvstore.node.watchdog.dependency_checks import DependencyChecks
 from kvstore.node.watchdog.loading_peers import LoadingPeers
 from kvstore.node.watchdog.password_checks import PasswordChecks
+from kvstore.node.watchdog.protection_checks import ProtectionChecks
 from kvstore.node.watchdog.user_files import UserFiles
 from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED
@@ -85,6 +87,7 @@ class HealthChecks:
         self._user_files = user_files
         self._dependency_checks = DependencyChecks(service.settings)
         self._password_checks = PasswordChecks(service, secret.secrets)
+        self._protection_checks = ProtectionChecks(service)
         self._request_exit = request_exit
         self._stopping = threading.Event()
         self._loading_peers = LoadingPeers(service)
@@ -112,6 +115,7 @@ class HealthChecks:
             self._check_databases()
             self._reload_passwords()
             self._password_checks.check()
+            self._protection_checks.check()
             self._user_files.check()
             if (now_s := self._service.clock.now_s()) >= self._next_files_check_s:
                 self._next_files_check_s = now_s + FILES_INTERVAL_S

@@ -257,7 +257,8 @@ _ACL: Final = SubcommandTable(
     Subcommand("GETUSER <user>", "Shows what a user may do.", flags="admin"),
     Subcommand("LIST", "Lists all users with their rules.", flags="admin"),
     Subcommand("LOAD [<file> <digest> <hashes> <user> ...]",
-               "Only for kv-cluster import: deletes the users that an ACL file no longer lists.",
+               "Replaces all users with those of this node's ACL file. The arguments are only for "
+               "kv-cluster import.",
                flags="admin"),
     Subcommand("LOG [<count>|RESET]", "Shows what was refused, or clears that log.", flags="admin"),
     Subcommand("SAVE", "Not supported: all nodes store the users anyway.", flags="admin"),

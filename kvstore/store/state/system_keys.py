@@ -26,6 +26,8 @@ FILE_USER: Final = b"file user "
 # The key "imported user <name>" names the ACL files that the user was imported from
 # (``kvstore/node/access/imported_users.py``). It exists from USER_SOURCES_LEVEL on.
 IMPORTED_USER: Final = b"imported user "
+# The versions of the nodes' ACL file (``kvstore/node/access/file_history.py``).
+ACL_FILE_HISTORY: Final = b"acl file history"
 # The ACL rules that the user ``default`` had when the cluster was raised to level 11. A password in
 # these rules may be an unwanted copy of a node's configured password
 # (``kvstore/node/access/copied_passwords.py``). The key is absent if the cluster had no ACL changes
@@ -37,9 +39,10 @@ ACL_REVISION: Final = b"acl revision"
 # Set once members must prove to each other that they know the cluster's shared secret
 # (``raft/transport/peer_auth.py``).
 PEER_AUTH_REQUIRED: Final = b"proofs needed"
-# Set while the primary has a password from its own settings, which is not replicated. A restore
-# reads this key in the backup (``kvstore/node/access/open_clusters.py``).
+# These are set while the cluster requires a password, or client certificates, in the settings of
+# each node (``kvstore/node/access/protections.py``). A restore reads them in the backup.
 HAS_NODE_PASSWORD: Final = b"has node password"
+NEEDS_CERTIFICATE: Final = b"needs client certificate"
 # All function libraries (``kvstore/store/state/function_libraries.py``).
 LIBRARIES: Final = b"libraries"
 # The prefix of a loaded script, followed by its SHA-1 (``kvstore/node/scripts/script_cache.py``).

@@ -226,9 +226,9 @@ def test_backup_of_an_earlier_version_is_not_restored_without_a_password_if_it_h
     unpack(commit, tmp_path)
     settings = parse_settings([], {})
 
-    check_backup(settings, partial(read_system_value, tmp_path / BACKUP), {})
+    check_backup(settings, 12, partial(read_system_value, tmp_path / BACKUP), {})
     with pytest.raises(ConfigError, match="had a password"):
-        check_backup(settings, partial(read_system_value, tmp_path / BACKUP_WITH_PASSWORD), {})
+        check_backup(settings, 12, partial(read_system_value, tmp_path / BACKUP_WITH_PASSWORD), {})
 
 
 @pytest.mark.cluster

@@ -727,7 +727,9 @@ def test_remote_client_needs_no_login_if_protected_mode_is_off_and_no_password_i
     monkeypatch.setattr(ClientSocket, "is_untrusted_remote", True)
     service = server.service
     settings = replace(service.settings, redis=RedisOptions(is_protected=False))
-    monkeypatch.setattr(service, "access", AccessControl(service.machine, settings, lambda: True))
+    monkeypatch.setattr(
+        service, "access", AccessControl(service.machine, settings, lambda: True, lambda: True)
+    )
     assert client(server).get("k") is None
 
     acl(server, "SETUSER", "default", ">pw")
@@ -744,7 +746,7 @@ def test_remote_login_without_a_password_works_only_on_a_protected_standalone_no
     for is_single_node, password in ((False, "pw"), (True, ""), (True, "pw")):
         options = RedisOptions(password=password, disabled_commands=("del",))
         settings = replace(service.settings, redis=replace(options, is_single_node=is_single_node))
-        access = AccessControl(service.machine, settings, lambda: True)
+        access = AccessControl(service.machine, settings, lambda: True, lambda: True)
         monkeypatch.setattr(service, "access", access)
         replies.append(first_reply(server, "AUTH quota any")[:3])
 

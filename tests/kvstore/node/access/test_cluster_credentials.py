@@ -100,8 +100,11 @@ def test_revoked_password_stays_invalid_after_the_acl_file_is_deleted(
 ) -> None:
     others = ADMIN if name == "default" else OPEN_DEFAULT + ADMIN
     lines = f"{others}user {name} on {{}} ~* &* +@all\n".format
-    (path := tmp_path / "users.acl").write_text(lines("nopass"))
+    (path := tmp_path / "users.acl").write_text(lines(">leaked"))
     with Cluster(*SHORT_TIMERS, f"--acl-file={path}", nodes=1) as cluster:
+        path.write_text(lines("nopass"))
+        assert ask(cluster, "node1", "admin a", "ACL LOAD") == OK
+        # The restart does not apply a line with an earlier password, but the node demands it.
         cluster.kill("node1")
         path.write_text(lines(">leaked"))
         cluster.manager.start(silent)

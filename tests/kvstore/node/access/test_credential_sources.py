@@ -138,7 +138,10 @@ def restart(node: Node, style: str, source: str, password: str) -> None:
 
 def send(node: Node, login: str, source: str, password: str) -> None:
     if source == "SETUSER":
-        assert ask(node, login, f"ACL SETUSER default resetpass >{password}") == OK
+        reply = ask(node, login, f"ACL SETUSER default resetpass >{password}")
+        if "would stay valid" in str(reply):  # No command revokes the node's own password.
+            reply = ask(node, login, f"ACL SETUSER default >{password}")
+        assert reply == OK
     elif source == "CONFIG-SET":
         assert "ACL SETUSER" in str(ask(node, login, f"CONFIG SET requirepass {password}"))
 

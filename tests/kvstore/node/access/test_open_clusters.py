@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,7 @@ from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
 from kvstore.settings.passwords import PasswordFileError, read_passwords
 from kvstore.store.state.system_keys import HAS_NODE_PASSWORD
-from tests.support.processes.cluster import eventually
+from tests.support.processes.cluster import RespConnection, eventually
 
 ROOT = Path(__file__).parents[4]
 ADMIN = "user admin on >s3cret ~* &* +@all\n"
@@ -82,10 +83,10 @@ def test_backup_whose_default_user_has_a_password_needs_no_other() -> None:
     keys = {HAS_NODE_PASSWORD: b"yes"}
     settings = parse_settings([], {})
     with pytest.raises(ConfigError, match="had a password"):
-        open_clusters.check_backup(settings, keys.get, {})
+        open_clusters.check_backup(settings, 12, keys.get, {})
 
     keys[b"user default"] = b"on #" + b"a" * 64 + b" ~* &* +@all"
-    open_clusters.check_backup(settings, keys.get, {"KV_PASSWORD": "s3cret"})
+    open_clusters.check_backup(settings, 12, keys.get, {"KV_PASSWORD": "s3cret"})
 
 
 @pytest.mark.cluster
@@ -117,13 +118,85 @@ def test_restore_needs_a_password_if_the_old_cluster_had_one(run: Run, tmp_path:
         assert done.returncode == 2
         assert "had a password" in done.stderr
     manage(f"restore monday.kv --data-dir newer {layout} {closed}")
+    manage("stop --data-dir newer")
+    manage(f"restore monday.kv --data-dir open {layout} --restore-unprotected")
+    with RespConnection(("127.0.0.1", port)) as client:
+        assert client.ask("DBSIZE") == 0
+
+
+@pytest.mark.cluster
+def test_manager_adds_and_removes_a_password_by_rolling_restarts(run: Run) -> None:
+    port = find_free_ports(3)[0]
+
+    def manage_and_ask(line: str) -> list[str]:
+        done = run("cluster_manager", line)
+        assert done.returncode == 0, done.stderr
+        with ExitStack() as stack:
+            clients = (
+                stack.enter_context(RespConnection(("127.0.0.1", port + n))) for n in range(3)
+            )
+            return [str(each.ask("DBSIZE")) for each in clients]
+
+    assert manage_and_ask(f"start --base-port {port}") == ["0"] * 3
+    assert manage_and_ask("restart -- --password-file password") == ["Authentication required."] * 3
+    assert manage_and_ask("restart -- --password-file=") == ["0"] * 3
+
+
+def test_backup_that_does_not_tell_of_a_password_is_restored_open_only_on_request() -> None:
+    def check(level: int, *flags: str) -> None:
+        open_clusters.check_backup(parse_settings([*flags], {}), level, {}.get, {})
+
+    with pytest.raises(ConfigError, match=r"does not say.*--restore-unprotected"):
+        check(11)
+    check(11, "--restore-unprotected")
+    check(11, "--password-file=password")
+    check(12)
+
+
+@pytest.mark.parametrize("name", ["REDIS_PASSWORD", "VALKEY_PASSWORD_FILE", "REDIS_ARGS"])
+def test_variable_that_is_meant_for_another_redis_is_ignored(name: str) -> None:
+    assert find_unused_variable(parse_settings([], {}), {name: "--requirepass x"}) == ""
 
 
 @pytest.mark.parametrize(
-    ("arguments", "found"), [("--requirepass x", "REDIS_ARGS"), ("--hz 5", "")]
+    "form",
+    [
+        "old expires = {}",
+        "old\tExpires={}",
+        "old EXPIRES: {}",
+        "old expire {}",
+        "old expires={}\nold",
+    ],
 )
-def test_password_among_an_images_arguments_counts_as_given(arguments: str, found: str) -> None:
-    assert find_unused_variable(parse_settings([], {}), {"REDIS_ARGS": arguments}) == found
+def test_other_spellings_of_an_expiry_are_understood(tmp_path: Path, form: str) -> None:
+    (path := tmp_path / "password").write_text(f"{form.format('2099-01-31T18:00Z')}\nnew\n")
+    assert read_passwords(path) == ("old", "new")
+
+    path.write_text(f"{form.format('2020-01-31T18:00Z')}\nnew\n")
+    assert read_passwords(path) == ("new",)
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        *("old\nexpires={}", "old\n  expires {}", "old\n{}", "expires={} old", "old,expires={}"),
+        *("old exipres={}", "old expiry={}", "old expires_at={}", "old until {}", "old {}"),
+        *("old (expires {})", "old # expires={}", "old expires={} # leaked", "old ttl=3600"),
+        *("old expires=tomorrow", "old expires 31.01.2099", "old expires=", "old # until Monday"),
+    ],
+)
+def test_line_that_only_resembles_an_expiry_is_refused(tmp_path: Path, form: str) -> None:
+    (path := tmp_path / "password").write_text(f"{form.format('2099-01-31T18:00Z')}\nnew\n")
+
+    with pytest.raises(PasswordFileError, match="expires=2030"):
+        read_passwords(path)
+
+
+@pytest.mark.parametrize("line", ["this never expires", "summer-2024-01-31", "bGF0ZXI=", "a#b c"])
+def test_ordinary_password_is_not_taken_for_an_expiry(tmp_path: Path, line: str) -> None:
+    (path := tmp_path / "password").write_text(f"{line}\nnew\n")
+
+    assert read_passwords(path) == (line, "new")
 
 
 def test_comment_or_misspelled_expiry_does_not_become_a_password(tmp_path: Path) -> None:
