@@ -11,6 +11,7 @@ FILES = (
     "tests/kvstore/health/test_matrix.py",
     "tests/kvstore/health/test_observers.py",
     "tests/kvstore/node/access/test_credential_sources.py",
+    "tests/kvstore/node/access/test_protections.py",
     "tests/cluster/test_witness.py",
 )
 
