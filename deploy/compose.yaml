@@ -54,7 +54,6 @@ services:
     pull_policy: never
     restart: unless-stopped
     depends_on: [kv1, kv2, kv3]
-    # For many threads or PHP, add --pool to this list.
     command: [kv-proxy, --host=0.0.0.0, "--endpoints=kv1:6379,kv2:6379,kv3:6379"]
     ports: ["127.0.0.1:7379:6379"]
 

@@ -10,7 +10,6 @@ spec:
       image: kv-store
       imagePullPolicy: IfNotPresent
       restartPolicy: Always  # this makes it a sidecar: it starts before the application, and stops after it
-      # For many threads or PHP, add --pool to this list.
       command: [kv-proxy, --http-port=8378, --http-host=$(POD_IP)]
       env:
         - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}

@@ -24,8 +24,8 @@ refused. If the element of a blocking pop does not reach its client, the proxy p
 A request that has to wait in the proxy keeps its place among the requests of other clients. For
 example, a PUBLISH is held back until an earlier SUBSCRIBE has been sent to the node.
 
-With ``--pool``, clients borrow their connections to nodes, so that far fewer connections have to
-move after a failure (ADR 67). ``pool.py`` explains that.
+If there are many clients, they borrow their connections to nodes, so that far fewer connections have
+to move after a failure (ADR 67). ``lending.py`` says when, and ``pool.py`` how.
 
 **An example.** A PHP application sends INCR. Its ``ProxyClient`` finds the end of the request, and
 its ``Upstream`` sends it to node A in a batch. A hangs. The watchdog sees that the upstream is

@@ -16,9 +16,10 @@ Rule 3: a request is buffered only up to the size that the node would accept fro
 Rule 4: a client that has sent EOF is served like any other. But it may be a library that has timed
 out, and goes on with a new connection. So other clients wait for its writes (``write_barrier.py``)
 until a reply has reached it, which shows that it has only half-closed. The proxy drops its requests
-only where it would have to wait with them, and answers each with an error. That is so if the node
-has blocked a request, or if the client had already waited before its EOF, and needs a failover or
-its turn at the barrier. The time that a busy proxy takes to read the EOF is no such wait.
+only where it would have to wait with them. That is so if the node has blocked a request, or if the
+client had already waited before its EOF, and needs a failover or its turn at the barrier. The time
+that a busy proxy takes to read the EOF is no such wait. Each dropped request gets an error, unless
+the client is blocked and loses no write.
 
 Rule 5: when the proxy gives up or stops, it answers the whole pipeline. If it closed in the middle,
 a library would send the whole pipeline again.
@@ -30,6 +31,7 @@ blocking pop is on its way. ``kvstore/system/keepalive.py`` decides when a clien
 
 import asyncio
 import ipaddress
+import math
 import socket
 import struct
 from collections import deque
@@ -93,7 +95,12 @@ class ProxyClient(asyncio.Protocol):
     """One application's connection."""
 
     def __init__(
-        self, shared: Shared, transport: asyncio.Transport, on_closed: Callable[[ProxyClient], None]
+        self,
+        shared: Shared,
+        transport: asyncio.Transport,
+        on_closed: Callable[[ProxyClient], None],
+        *,
+        is_pooled: bool = False,
     ) -> None:
         self._shared, self._transport, self._on_closed = shared, transport, on_closed
         self._scanner = RequestScanner()
@@ -134,7 +141,7 @@ class ProxyClient(asyncio.Protocol):
         remote_address = _remote_address(transport)
         if remote_address:
             keep_alive(self._socket, shared.dead_host_s)
-        make_upstream = Upstream if shared.pool is None else PooledUpstream
+        make_upstream = PooledUpstream if is_pooled else Upstream
         self.upstream = make_upstream(shared, self, remote_address)
         self._sender = self.upstream.sender
         self._sender.open(self._backlog, self.upstream.send)
@@ -156,9 +163,11 @@ class ProxyClient(asyncio.Protocol):
         self._watch()
         upstream = self.upstream
         session = upstream.session
-        if not (session.in_flight or session.queued):
-            if self._is_ordinary or not self._has_unsent_input():
-                upstream.relay.pipeline_start = session.batch_count
+        is_idle = not (session.in_flight or session.queued)
+        is_answered = is_idle and (self._is_ordinary or not self._has_unsent_input())
+        self._sent_writes.on_input(len(data), is_answered=is_answered)
+        if is_answered:
+            upstream.relay.pipeline_start = session.batch_count
             requests = short_requests(data) if self._is_ordinary else None
             if requests and MAY_BE_SPECIAL.isdisjoint(map(_NAME, requests)):
                 self._shared.counters.requests += len(requests)
@@ -170,8 +179,6 @@ class ProxyClient(asyncio.Protocol):
                     if session.queued:
                         self._sender.add(requests)
                 return
-        else:
-            self._sent_writes.on_more_input()
         if self._state < DRAINING:
             self._settle_pops()
             self._input.append(data)
@@ -472,15 +479,14 @@ class ProxyClient(asyncio.Protocol):
         was_seen_waiting = self._waiting_at_bytes == self._received_bytes
         has_waited = waited_s >= PROMPT_S and (was_seen_waiting or is_timeout)
         upstream.may_resume = not has_waited
-        is_at_node = upstream.is_ready and self._writer.held_s is None
+        is_at_node = self._is_at_node
         has_given_up = has_waited and session.awaits_reply and not is_at_node
         due_count = len(session.in_flight) + len(session.queued) + self._has_unsent_input()
         # TCP's clock is coarse, so a quick reply may seem older than its request. ``is_timeout`` is
         # then true for a client that has read the reply, and closes later.
         has_missed_reply = bool(due_count) or not is_connected(self._socket)
-        self._sent_writes.may_be_resent = (is_timeout and has_missed_reply) or (
-            was_seen_waiting and session.awaits_reply
-        )
+        if (is_timeout and has_missed_reply) or (was_seen_waiting and session.awaits_reply):
+            self._suspect_retry()
         if not self._has_unanswered_write():
             self._sent_writes.close()
         elif not (self._is_output_full or self._refusal):
@@ -496,10 +502,32 @@ class ProxyClient(asyncio.Protocol):
             if self._long_output is None:
                 self._transport.close()
         elif has_given_up or is_in_pop:
-            upstream.give_up(AbandonedError())
+            self._drop_requests()
         else:
             self.end_input()
         return True
+
+    @property
+    def _is_at_node(self) -> bool:
+        """Whether the client's requests go to a node, without waiting in the proxy."""
+        return self.upstream.is_ready and self._writer.held_s is None
+
+    def _suspect_retry(self) -> None:
+        """Note that the client has given up, so that its library may send its requests again."""
+        node = self.upstream.connected_node if self._is_at_node else None
+        is_served = node is not None and node.detector.unavailable_s == math.inf
+        self._sent_writes.on_gave_up(is_served=is_served)
+
+    def _drop_requests(self) -> None:
+        """End a client that has sent EOF, and whose requests would have to wait.
+
+        Libraries end a blocked connection that way, and expect it to close without a reply.
+        """
+        is_blocked = self.upstream.session.blocked_since_s is not None or self._is_blocked()
+        if is_blocked and not self._has_unanswered_write():
+            self._finish()
+        else:
+            self.upstream.give_up(AbandonedError())
 
     def _has_unanswered_write(self) -> bool:
         session = self.upstream.session
@@ -519,7 +547,7 @@ class ProxyClient(asyncio.Protocol):
 
     def on_end(self, errors: bytes = b"", refusal: bytes = b"") -> None:
         if self.upstream.session.awaits_reply and not (errors or self._is_at_eof):
-            self._sent_writes.may_be_resent = True
+            self._suspect_retry()
         if not (refusal and (self._input or self._scanner.has_rest)):
             self._finish(errors + refusal * len(self._backlog))
             return
@@ -610,7 +638,8 @@ class ProxyClient(asyncio.Protocol):
         if not self._is_at_eof and (is_owed or isinstance(exc, BrokenPipeError)):
             was_seen_waiting = self._waiting_at_bytes == self._received_bytes
             has_waited = was_seen_waiting or self._waited_s(now_s()) >= PROMPT_S
-            self._sent_writes.may_be_resent = has_waited or has_timed_out(self._socket)
+            if has_waited or has_timed_out(self._socket):
+                self._suspect_retry()
         # A client that has closed right after its requests wants its writes, but not the replies.
         is_fire_and_forget = self._written_at_eof is not None and self.upstream.may_resume
         if self._state is FINISHED:
@@ -665,7 +694,7 @@ class ProxyClient(asyncio.Protocol):
         is_silent_for_long = upstream.silent_s(time_s) >= self._shared.options.silence_s
         if is_blocked and is_silent_for_long and not self._is_output_full:
             if self._is_at_eof:
-                upstream.give_up(AbandonedError())
+                self._drop_requests()
             else:
                 self._finish()
         self._check_stall(time_s)
@@ -763,7 +792,7 @@ class ProxyClient(asyncio.Protocol):
         is_stalled = self._is_output_full and self._stalled_s(time_s) >= PROMPT_S
         if delivered_bytes > self._written_at_eof or is_stalled:
             self._written_at_eof, self.upstream.may_resume = None, True
-            self._sent_writes.may_be_resent = False
+            self._sent_writes.on_reading()
             self._writer.on_reading()
 
     def _is_blocked(self) -> bool:

@@ -24,7 +24,6 @@ from kvstore.failover.nodes import shared_node
 from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
 from kvstore.proxy.health import HealthServer
 from kvstore.proxy.node_socket import Connector, TlsFiles
-from kvstore.proxy.pool_connections import make_pool
 from kvstore.proxy.server import ListenError, Proxy, inherited_sockets
 from kvstore.proxy.shared import Shared
 from kvstore.proxy.signals import OTHER_SIGNALS
@@ -46,7 +45,6 @@ _EPILOG: Final = """\
 examples:
   kv-proxy --endpoints a:6379,b:6379,c:6379      the application uses redis://127.0.0.1
   kv-proxy --endpoints 127.0.0.1 --port 7379     beside a cluster on this machine
-  kv-proxy --endpoints a,b,c --pool              for many threads, or PHP
   kv-proxy --endpoints a,b,c --tls-ca ca.pem --port 0 --unix-socket /run/kv/proxy.sock
 
 The proxy has no password: the application logs in as it would at a node.
@@ -109,8 +107,8 @@ def _parser() -> argparse.ArgumentParser:
     text = "how long a request waits for a node before it gets an error"
     add("--failover-timeout", "SECONDS", text, type=_seconds, default=FAILOVER_TIMEOUT_S)
     text = (
-        "let clients share connections to the nodes, so that a failover is quick even with thousands"
-        " of them. CLIENT LIST then shows only the shared connections"
+        "let all clients share connections to the nodes. By default they do so only if there are"
+        " many, or if they come and go quickly"
     )
     group.add_argument("--pool", action="store_true", help=text)
     group = parser.add_argument_group("the application")
@@ -211,7 +209,6 @@ def main(argv: Sequence[str] | None = None) -> int:
     )
     try:
         shared = Shared(cluster, options, connector)
-        shared.pool = make_pool(shared) if args.pool else None
         asyncio.run(_run(shared, args, inherited, partial(limit.flush, handler)))
     except ListenError as error:
         return _fail(error)
@@ -235,7 +232,11 @@ async def _run(
     inherited: list[socket.socket],
     flush_log: Callable[[], None],
 ) -> None:
-    proxy, stop, loop = Proxy(shared), asyncio.Event(), asyncio.get_running_loop()
+    proxy, stop, loop = (
+        Proxy(shared, always_lends=args.pool),
+        asyncio.Event(),
+        asyncio.get_running_loop(),
+    )
 
     def flush_periodically() -> None:
         flush_log()

@@ -1,4 +1,4 @@
-"""``Pool``: the connections to nodes that the clients of ``kv-proxy --pool`` lend each other.
+"""``Pool``: the connections to nodes that the clients of ``kv-proxy`` lend each other.
 
 Without a pool, each client has its own connection to a node, and all of them must reconnect after a
 failure. With the pool, even 9,000 clients need only about as many connections as there are requests

@@ -1,4 +1,4 @@
-"""Decides after which requests a client of ``kv-proxy --pool`` can still share connections.
+"""Decides after which requests a pooled client can still share connections.
 
 After a command that is not listed here, the client keeps its connection to the node for itself. So
 a newer node's commands are safe with an older proxy. No I/O.

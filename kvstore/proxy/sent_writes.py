@@ -1,113 +1,216 @@
-"""``SentWrites``: remembers the writes of one client's pipeline, and refuses resent ones. No I/O.
+"""``SentWrites``: remembers one client's recent writes, and refuses resent ones. No I/O.
 
-If the client gives up on its pipeline, its writes go to ``abandoned_writes.py``, which explains
-why. A write is kept as a *digest*: a hash of its bytes, its login and its database.
+If the client gives up, its writes go to ``abandoned_writes.py``, which explains why. A write is kept
+as a *digest*: a hash of its bytes, its login and its database.
 
-Rule 1: a transaction is one write, which is sent with its EXEC.
+Rule 1: a client that leaves in a *stall* may resend all that it has written just before. It is a
+stall if a write or a WAIT is unanswered, or if no node serves the client. Replies prove nothing,
+because a pipeline can arrive in pieces, and its library uses no reply until it has them all.
 
-Rule 2: a transaction after WATCH is identified by its watched keys and the names of its commands.
-A library computes the values anew for each attempt, so they would differ.
+Rule 2: a client that leaves while a working node has only its read or blocking command has usually
+just stopped. So only the same writes before the same request count as a copy, and only those that do
+harm if they are repeated. That lets a restarted worker send its heartbeat again.
 
-Rule 3: a refused write is replaced by a request without an effect, so that its error takes its
+Rule 3: a transaction is one write, which is sent with its EXEC. After WATCH, it is identified by its
+watched keys and the names of its commands, because a library computes the values anew.
+
+Rule 4: a refused write is replaced by a request without an effect, so that its error takes its
 place among the node's replies. If the client gives up on that error too, the refusal is due again.
 
-Rule 4: a library that resends whole pipelines sends each in one burst. If input keeps coming for
-longer than BURST_S_MAX, it is from a client that multiplexes its calls, and has used the replies so
-far. Their writes are then forgotten.
+"Just before" needs a bound, or a client in a loop would get an error for each round that it has ever
+made. A *piece* is the input that arrives before the client has all replies, for at most PIECE_S_MAX.
+A library sends a pipeline in pieces when its buffer is full, so a long piece is joined to its
+neighbors. Of the short ones, the last SHORT_PIECES_MAX count. A pause of PAUSE_S ends every pipeline.
 """
 
 from array import array
 from collections import deque
 from collections.abc import Iterator
+from itertools import chain, islice
+from operator import itemgetter
 from typing import Final
 
 from kvstore.failover.clock import now_s
-from kvstore.failover.commands import NON_WRITING, REPEATABLE, STATEFUL, Request
+from kvstore.failover.commands import (
+    NON_WRITING,
+    REPEATABLE,
+    STATEFUL,
+    Request,
+    may_block,
+    parse_names,
+)
 from kvstore.failover.connection_state import ConnectionState
 from kvstore.failover.session import Session, is_lasting_write
-from kvstore.proxy.pool_rules import predict_state
+from kvstore.proxy.pool_rules import WAITS, predict_state
 from kvstore.proxy.relay import REFUSED_EXEC, REFUSED_WRITE, Relay
 from kvstore.proxy.shared import Shared
 
 # Only the first writes of a longer pipeline are remembered. So a pipeline in which half as many
 # have been refused is refused to its end.
 PIPELINE_WRITES_MAX: Final = 65_536
-BURST_S_MAX: Final = 1.0
+PIECE_S_MAX: Final = 1.0
+LONG_PIECE_BYTES_MIN: Final = 4000  # The smallest buffer of a known library has 4 KiB.
+SHORT_PIECES_MAX: Final = 16
+PAUSE_S: Final = 2.0
+_DIGEST: Final = itemgetter(1)
 _REFUSED: Final = -1  # the position of a refused write, which no fence can cancel
+# Writes whose repetition leaves the same data. Only their digests are even numbers.
+_IDEMPOTENT: Final = parse_names(
+    "SET SETEX PSETEX MSET HSET HMSET SADD EXPIRE PEXPIRE DEL UNLINK HDEL SREM ZREM XACK"
+)
 
 
 class SentWrites:
-    """The digests of the writes that one client's current pipeline has sent to a node."""
+    """The digests of the writes that one client has recently sent to a node."""
 
     __slots__ = (
+        "_awaited",
         "_batch",
-        "_burst_s",
         "_earlier",
+        "_has_stalled",
+        "_input_s",
+        "_old_pieces",
+        "_piece_bytes",
+        "_piece_s",
         "_refused_count",
         "_relay",
         "_session",
         "_shared",
-        "may_be_resent",
     )
 
     def __init__(self, shared: Shared, session: Session, relay: Relay) -> None:
         self._shared, self._session, self._relay = shared, session, relay
         session.screen = self._screen
-        self._batch: list[tuple[int, int]] = []  # (position, digest) for the latest batch
-        self._earlier: array[int] | None = None  # the digests of the batches before it
-        self._refused_count = 0
-        self._burst_s = 0.0  # when the current burst of input began
-        # Whether the client has waited for a reply in vain, so that it may send its pipeline again.
-        self.may_be_resent = False
+        # The writes of the current piece, and of those that are joined to it: (position, digest)
+        # for its latest batch with a write, and the digests of the batches before that.
+        self._batch: list[tuple[int, int]] = []
+        self._earlier = array("q")
+        # The pieces before it, each with the time of its last input.
+        self._old_pieces: list[tuple[float, array[int]]] = []
+        self._refused_count = self._piece_bytes = 0
+        self._piece_s = self._input_s = 0.0  # when the piece began, and when input last came
+        # What the client has given up on: a stall, or else this request, or nothing.
+        self._has_stalled = False
+        self._awaited: Request | None = None
+
+    # ---- While the client sends ----
+
+    def on_input(self, size_bytes: int, *, is_answered: bool) -> None:
+        """Note input from the client. ``is_answered`` says that it has had all its replies."""
+        time_s = now_s()
+        if is_answered or time_s >= self._piece_s + PIECE_S_MAX:
+            is_long = max(size_bytes, self._piece_bytes) >= LONG_PIECE_BYTES_MIN
+            if self._batch or self._earlier:
+                self._end_piece(time_s, is_long=is_long)
+            self._refused_count, self._piece_bytes, self._piece_s = 0, 0, time_s
+        self._piece_bytes += size_bytes
+        self._input_s = time_s
+
+    def _end_piece(self, time_s: float, *, is_long: bool) -> None:
+        # A batch in flight stays, because only a fence can tell how much of it was executed.
+        if not self._session.has_write_in_flight:
+            self._retire_batch()
+        if is_long and time_s < self._input_s + PAUSE_S:
+            del self._earlier[: -PIPELINE_WRITES_MAX // 2]
+        else:
+            self._old_pieces.append((self._input_s, self._earlier))
+            self._earlier = array("q")
+            del self._old_pieces[:-SHORT_PIECES_MAX]
+
+    def _retire_batch(self) -> None:
+        if len(self._earlier) < PIPELINE_WRITES_MAX:
+            self._earlier.extend(map(_DIGEST, self._batch))
+        self._batch = []
+
+    def on_reading_resumed(self) -> None:
+        """Note that the proxy itself has held up the input, which therefore is still one piece."""
+        self._piece_s = self._input_s = now_s()
 
     def _screen(self, state: ConnectionState, batch: deque[Request]) -> bool:
         """Record a batch that is about to be sent. Return whether any write in it was replaced."""
-        if not self._relay.has_sent_write:
-            self._earlier, self._refused_count, self._burst_s = None, 0, now_s()
-        elif self._earlier is None or len(self._earlier) < PIPELINE_WRITES_MAX:
-            self._earlier = self._list_digests()
-        self._batch = [*_find_writes(state, batch)]
-        if not self._batch and _only_reads(state, batch):
-            self._relay.on_reading_batch()
+        if not (writes := [*_find_writes(state, batch)]):
+            if _only_reads(state, batch):
+                self._relay.on_reading_batch()
+            return False
+        if self._batch:
+            self._retire_batch()
+        self._batch = writes
         abandoned, count_before = self._shared.abandoned_writes, self._refused_count
         # After CLIENT REPLY OFF, a client waits for no reply, and would not see a refusal.
         if not (abandoned or count_before) or self._relay.drops_replies:
             return False
-        for at, (position, digest) in enumerate(self._batch):
+        self._detect_copy_before_wait(batch)
+        for at, (position, digest) in enumerate(writes):
             if abandoned.take(digest) or self._refused_count >= PIPELINE_WRITES_MAX // 2:
                 batch[position] = REFUSED_EXEC if batch[position][0] == b"EXEC" else REFUSED_WRITE
-                self._batch[at] = _REFUSED, digest
+                writes[at] = _REFUSED, digest
                 self._refused_count += 1
         self._shared.counters.refused_retries += self._refused_count - count_before
         return self._refused_count > count_before
 
-    def on_more_input(self) -> None:
-        """Note input that has arrived while a reply is due (rule 4)."""
-        if (time_s := now_s()) >= self._burst_s + BURST_S_MAX:
-            self._earlier, self._refused_count, self._burst_s = None, 0, time_s
+    def _detect_copy_before_wait(self, batch: deque[Request]) -> None:
+        """If the batch is a copy in the sense of rule 2, have its writes refused."""
+        abandoned, digests = self._shared.abandoned_writes, tuple(map(_DIGEST, self._batch))
+        writes_hash = hash(digests)
+        for request in chain(batch, islice(self._session.queued, 1)):
+            if abandoned.take(hash((writes_hash, request))):
+                abandoned.add(filter(_is_harmful_twice, digests))
+                return
 
-    def on_reading_resumed(self) -> None:
-        """Note that the proxy itself has held up the input, which therefore is still one burst."""
-        self._burst_s = now_s()
+    # ---- When the client leaves ----
+
+    def on_gave_up(self, *, is_served: bool) -> None:
+        """Note that the client has waited in vain. ``is_served`` says that its node works."""
+        due = [*self._session.in_flight, *self._session.queued]
+        if not is_served or any(map(_awaits_commit, due)):
+            self._has_stalled = True
+        elif due:
+            self._awaited = due[0]
+        else:
+            self._has_stalled = self._relay.has_sent_write  # The reply has come too late.
+
+    def on_reading(self) -> None:
+        """Undo ``on_gave_up``, because the client has only half-closed."""
+        self._has_stalled, self._awaited = False, None
 
     def close(self) -> None:
-        """Stop recording, and hand over the writes if the client may send them again.
+        """Stop recording, and hand over the writes that the client may send again.
 
         Call this once the client sends no more writes, and before its session is closed.
         """
         was_open, self._session.screen = self._session.screen is not None, None
-        if not (was_open and self.may_be_resent and self._relay.has_sent_write):
-            return
-        abandoned = self._shared.abandoned_writes
-        if (session_id := self._session.unfenced_id) is None:
-            abandoned.add(self._list_digests())
-        else:
-            abandoned.add_unfenced(session_id, self._earlier or (), self._batch)
+        if was_open and self._has_stalled:
+            self._abandon_all()
+        elif was_open and self._awaited is not None:
+            self._abandon_before_wait(self._awaited)
 
-    def _list_digests(self) -> array[int]:
-        digests = array("q") if self._earlier is None else self._earlier
-        digests.extend(digest for _, digest in self._batch)
-        return digests
+    def _abandon_all(self) -> None:
+        abandoned, oldest_s = self._shared.abandoned_writes, self._piece_s - PAUSE_S
+        recent = (digests for ended_s, digests in self._old_pieces if ended_s > oldest_s)
+        executed = array("q", chain(*recent, self._earlier))
+        if (session_id := self._session.unfenced_id) is None:
+            abandoned.add(chain(executed, map(_DIGEST, self._batch)))
+        else:
+            abandoned.add_unfenced(session_id, executed, self._batch)
+
+    def _abandon_before_wait(self, awaited: Request) -> None:
+        # A slow read may be the first sign of a stall, and end a pipeline of long pieces.
+        if may_block(awaited) and not self._relay.has_sent_write:
+            return
+        digests = tuple(map(_DIGEST, self._batch))
+        if self._earlier:
+            # The copy of several batches would be executed before its awaited request shows up.
+            self._shared.abandoned_writes.add(filter(_is_harmful_twice, (*self._earlier, *digests)))
+        elif any(map(_is_harmful_twice, digests)):
+            self._shared.abandoned_writes.add([hash((hash(digests), awaited))])
+
+
+def _is_harmful_twice(digest: int) -> bool:
+    return digest % 2 == 1
+
+
+def _awaits_commit(request: Request) -> bool:
+    return is_lasting_write(request) or request[0] in WAITS
 
 
 def _only_reads(state: ConnectionState, batch: deque[Request]) -> bool:
@@ -128,12 +231,12 @@ def _find_writes(state: ConnectionState, batch: deque[Request]) -> Iterator[tupl
         name = request[0]
         if name not in STATEFUL and not (begun or added):
             if is_lasting_write(request):
-                yield position, hash((scope, request[1]))
+                yield position, hash((scope, request[1])) & -2 | (name not in _IDEMPOTENT)
         elif name in (b"EXEC", b"DISCARD"):
             commands = [*begun, *added][1:]
             if name == b"EXEC" and any(each not in NON_WRITING for each, _ in commands):
                 parts = (each if watches else data for each, data in commands)
-                yield position, hash((scope, name, *watches, *parts))
+                yield position, hash((scope, name, *watches, *parts)) | 1
             begun, added, watches = [], [], []
         elif begun or added or name == b"MULTI":
             added.append(request)

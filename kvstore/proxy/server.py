@@ -21,7 +21,9 @@ from typing import Final, cast
 from kvstore.failover.clock import now_s
 from kvstore.failover.errors import TOO_MANY_CLIENTS, AbandonedError, GaveUpError
 from kvstore.proxy.client import PIPELINE_END_S, ProxyClient
+from kvstore.proxy.lending import Lending
 from kvstore.proxy.monitor import Monitor
+from kvstore.proxy.pool_connections import make_pool
 from kvstore.proxy.pops import RETURN_S
 from kvstore.proxy.reply_scanner import encode_error
 from kvstore.proxy.shared import BACKLOG, Shared
@@ -57,8 +59,10 @@ class ListenError(Exception):
 class Proxy:
     """The listeners, their clients, and the background tasks."""
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: Shared, *, always_lends: bool = False) -> None:
         self.shared = shared
+        shared.pool = make_pool(shared)
+        self._lending = Lending(is_always=always_lends)
         self.clients: dict[ProxyClient, float] = {}  # with the time at which each was accepted
         self.clients_max = (_raise_file_limit() - _RESERVED_FILES) // 2
         self.monitor = Monitor(shared)
@@ -120,7 +124,10 @@ class Proxy:
             transport.close()
         elif len(self.clients) < self.clients_max:
             shared.counters.connections += 1
-            self.clients[ProxyClient(shared, transport, self._forget)] = now_s()
+            is_pooled = self._lending.should_lend(len(self.clients), now_s())
+            self.clients[ProxyClient(shared, transport, self._forget, is_pooled=is_pooled)] = (
+                now_s()
+            )
         else:
             shared.counters.refused_connections += 1
             log.warning("refused a client: %d are connected (see ulimit -n)", len(self.clients))
@@ -128,7 +135,8 @@ class Proxy:
             transport.close()
 
     def _forget(self, client: ProxyClient) -> None:
-        self.clients.pop(client, None)
+        if (accepted_s := self.clients.pop(client, None)) is not None:
+            self._lending.on_client_gone(accepted_s, now_s())
 
     async def serve(self, stop: asyncio.Event) -> None:
         """Serve until ``stop`` is set, and the requests in flight are answered."""

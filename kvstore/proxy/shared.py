@@ -73,7 +73,7 @@ class Shared:
     # setting from the nodes.
     dead_host_s: int = DEAD_HOST_S
     input_bytes: int = 0  # the unparsed input of all clients
-    pool: Pool | None = None  # with --pool
+    pool: Pool | None = None  # The ``Proxy`` sets it, before it accepts a client.
     arrival_order: ArrivalOrder = field(default_factory=ArrivalOrder)
     watched: WatchList = field(default_factory=WatchList)
     # The sessions of all clients that are connected to a node. The dict is used as an ordered set.

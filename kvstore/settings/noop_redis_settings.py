@@ -198,7 +198,7 @@ NOT_HONORED: Final = {
         (
             "maxmemory-clients",
             "0%?",
-            "no client is evicted. Set maxmemory, which covers the clients' buffers too",
+            "it has no limit of its own. Set maxmemory, which covers the clients' buffers too",
         ),
         (
             "client-query-buffer-limit",

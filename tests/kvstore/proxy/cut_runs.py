@@ -244,7 +244,7 @@ class _Run:
         self._clients: set[ProxyClient] = set()
         self._has_left = asyncio.Event()
         self._is_cut = False
-        self._clients.add(ProxyClient(self._shared, self._end, self._on_closed))
+        self._clients.add(self._make_client(self._end))
         self._watchdog = self._loop.create_task(Watchdog(self._shared).run())
 
     def _on_closed(self, client: ProxyClient) -> None:
@@ -316,7 +316,7 @@ class _Run:
         application.transport.close()
         end, far = link(self.cutter)
         application = _Application(far)
-        self._clients.add(ProxyClient(self._shared, end, self._on_closed))
+        self._clients.add(self._make_client(end))
         login = [call for call in scenario.calls if call.line.startswith("AUTH")]
         for pipeline in (login, resent):
             assert await application.exchange(pipeline), application.received
@@ -333,6 +333,10 @@ class _Run:
             self._has_left.clear()
             await asyncio.wait_for(self._has_left.wait(), _REPLY_TIMEOUT_S)
         return outcome
+
+    def _make_client(self, end: Any) -> ProxyClient:
+        is_pooled = self._shared.pool is not None
+        return ProxyClient(self._shared, end, self._on_closed, is_pooled=is_pooled)
 
     async def _await_idle(self) -> None:
         """Close the idle connections of the pool and the failure detectors, and await their tasks."""

@@ -228,7 +228,7 @@ def test_multiplexing_client_leaves_no_refusal_for_replies_that_it_used_long_ago
     client, wait = site.connect(), ("WAIT", 9, 100)
     client.sock.sendall(encode(INCR) + encode(wait))
     assert client.read() == 1
-    for _ in range(15):  # One request is always unanswered.
+    for _ in range(40):  # One request is always unanswered.
         client.sock.sendall(encode(("INCR", "m")) + encode(wait))
         client.read(), client.read()
     with client, pytest.raises(TimeoutError):
@@ -245,6 +245,84 @@ def test_pipeline_that_the_proxy_holds_up_for_long_is_still_one_pipeline(site) -
         client.pipeline([INCR, *writes[:500], ("WAIT", 9, 1500), *writes[500:], ("WAIT", 9, 0)])
 
     assert site.connect().call(*INCR).code == "UNKNOWN"
+
+
+@pytest.mark.parametrize(("count", "value_bytes"), [(10, 1), (60, 6000)])
+@pytest.mark.parametrize("last", [INCR, ("GET", "n")])
+@simulated
+def test_pipeline_whose_first_pieces_were_answered_is_not_written_twice(
+    site, count, value_bytes, last
+) -> None:
+    """A threaded program is interrupted between the pieces, and reads only after the last one."""
+    pieces = [("RPUSH", "jobs", "x" * value_bytes)] * count
+    with site.connect() as client:
+        for piece in pieces:
+            client.send(*piece)
+            time.sleep(0.1)
+        timer = site.hang_majority(8)
+        client.send(*last)
+        time.sleep(5)
+    timer.join()
+
+    with site.connect() as client:
+        for piece in pieces:
+            client.send(*piece)
+            time.sleep(0.1)
+        assert count_refusals([client.read() for _ in pieces]) == count
+    assert site.cluster.primary().call("LLEN", "jobs") == count
+
+
+@simulated
+def test_client_in_a_loop_gets_few_refusals_after_a_stall(site) -> None:
+    client = site.connect()
+    for _ in range(200):
+        client.call(*INCR)
+    site.abandon(INCR, client=client)
+
+    assert count_refusals(site.connect().pipeline([INCR] * 200)) == sent_writes.SHORT_PIECES_MAX + 1
+
+
+WAITS = [("BLPOP", "jobs", 0), ("XREAD", "BLOCK", 0, "STREAMS", "events", "0")]
+
+
+@pytest.mark.parametrize("wait", WAITS)
+@simulated
+def test_restarted_worker_gets_no_refusal_while_nothing_fails(site, wait) -> None:
+    heartbeat = "SET", "worker", "alive", "EX", 30
+    for write, reply in (heartbeat, "OK"), (heartbeat, "OK"), (INCR, 2):
+        with site.connect() as worker:
+            worker.call("INCR", "starts")
+            worker.call("SET", "n", 1)
+            worker.sock.sendall(encode(write) + encode(wait))
+            assert worker.read() == reply
+            time.sleep(1)
+
+    assert site.connect().pipeline([("INCR", "starts"), INCR]) == [4, 3]
+
+
+@pytest.mark.parametrize("wait", WAITS)
+@simulated
+def test_write_is_refused_if_a_library_resends_it_with_the_wait_that_timed_out(site, wait) -> None:
+    replies = []
+    for _ in range(3):
+        with site.connect() as client:
+            client.sock.sendall(encode(INCR) + encode(wait))
+            replies.append(client.read())
+            time.sleep(TIMEOUT_S)
+
+    assert (count_refusals(replies), site.count()) == (2, 1)
+
+
+@pytest.mark.parametrize("wait", [*WAITS, ("XREAD", "BLOCK", 0, "STREAMS", "events", "$")])
+@simulated
+def test_blocked_client_that_ends_its_side_is_closed_without_a_reply(site, wait) -> None:
+    client = site.connect()
+    client.send(*wait)
+    time.sleep(1)
+
+    client.sock.shutdown(socket.SHUT_WR)
+
+    assert client.sock.recv(1000) == b""
 
 
 @simulated

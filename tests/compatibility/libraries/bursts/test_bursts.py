@@ -6,11 +6,11 @@ longer, as on a network disk. The control is a Redis that keeps nothing on disk.
 
 import shutil
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import pytest
 import redis
@@ -39,24 +39,6 @@ CASES: Final = [
     for name, library in LIBRARIES.items()
     for route in (*ROUTES, *["kvstore.redis"] * library.has_recipe)
 ]
-
-
-class KnownFault(NamedTuple):
-    """A difference from Redis that is not mended yet. Any other difference still fails its case."""
-
-    reason: str
-    # The fields of the outcome that differ.
-    fields: Sequence[str]
-
-
-ERROR_AT_CLOSE: Final = KnownFault(
-    "kv-proxy answers a blocked command with LOADING when its client closes the connection",
-    ["errors"],
-)
-KNOWN_FAULTS: Final = {
-    ("bullmq", "proxy"): ERROR_AT_CLOSE,
-    ("bullmq", "pool"): ERROR_AT_CLOSE,
-}
 
 
 @pytest.fixture(scope="module")
@@ -135,8 +117,4 @@ def test_library_behaves_as_with_redis(
         outcome = run_burst(LIBRARIES[name], programs, way, tmp_path)
 
     details = f"\nhere: {outcome}\nwith Redis: {with_redis}\nThe logs are in {tmp_path}"
-    if fault := KNOWN_FAULTS.get((name, route)):
-        excused = {field: getattr(with_redis, field) for field in fault.fields}
-        assert outcome._replace(**excused) == with_redis, details
-        request.applymarker(pytest.mark.xfail(reason=fault.reason, strict=True))
     assert outcome == with_redis, details
