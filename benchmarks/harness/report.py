@@ -17,6 +17,7 @@ from typing import Final
 
 from benchmarks.harness import doc_tables
 from benchmarks.harness.workload import Cost, Sample, percentile
+from kvstore.system.memory_pools import physical_memory_bytes
 from kvstore.version import PROGRAM
 
 FSYNC_TRIALS: Final = 200
@@ -39,7 +40,7 @@ def machine_facts(directory: Path) -> dict[str, str | float | None]:
         "version": PROGRAM.version,
         "cores": os.cpu_count(),
         "processor": _processor(),
-        "memory_gib": round(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30, 1),
+        "memory_gib": round(physical_memory_bytes() / 2**30, 1),
         "kernel": f"{platform.system()} {platform.release()}",
         "python": f"{platform.python_implementation()} {platform.python_version()}",
         "fdatasync_4k_p50_ms": round(percentile(sync_ms, 0.50), 3),

@@ -17,6 +17,7 @@ from kvstore.store.state.memory_budget import (
     memory_warnings,
     peak_bytes,
 )
+from kvstore.system import memory_pools
 from kvstore.system.memory_pools import compute_share_bytes, physical_memory_bytes, read_pools
 from tests.support.processes.cluster import Cluster, RespConnection
 
@@ -123,6 +124,34 @@ def test_process_memory_limit_is_the_lowest_of_cgroup_limits_and_physical_memory
     found = compute_share_bytes(read_pools(own_groups, tmp_path))
 
     assert found == (physical_memory_bytes() if mib is None else mib * MIB)
+
+
+def test_each_lxc_container_has_the_memory_that_its_meminfo_shows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nodes in one container divide its memory, and those in different containers do not."""
+    (tmp_path / "meminfo").write_text("MemTotal:         131072 kB\nMemFree:           65536 kB\n")
+    monkeypatch.setattr(memory_pools, "_MEMINFO", tmp_path / "meminfo")
+    pools = []
+    for name in ("first", "second"):
+        monkeypatch.setattr("socket.gethostname", lambda name=name: name)
+        pools.append(read_pools(tmp_path / "own", tmp_path))
+    first, second = pools
+
+    assert physical_memory_bytes() == 128 * MIB
+    assert compute_share_bytes(first, [second]) == 128 * MIB
+    assert compute_share_bytes(first, [first]) == 64 * MIB
+
+
+@pytest.mark.parametrize("text", [None, "", "MemTotal: 0 kB", f"MemTotal: {1 << 50} kB"])
+def test_meminfo_without_a_smaller_size_is_ignored(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str | None
+) -> None:
+    if text is not None:
+        (tmp_path / "meminfo").write_text(text)
+    monkeypatch.setattr(memory_pools, "_MEMINFO", tmp_path / "meminfo")
+
+    assert [*read_pools(tmp_path / "own", tmp_path).values()] == [memory_pools._read_host_bytes()]
 
 
 @pytest.mark.cluster
