@@ -23,6 +23,9 @@ PATTERN_BYTES_MAX: Final = 4096
 SEGMENT_CHARS_MAX: Final = 64
 SHORT_BYTES_MAX: Final = 256  # names up to this length are matched by a single regex
 _WINDOW_BYTES: Final = 4096
+# The memory of a matcher of literal segments, and that of a compiled regex.
+_MATCHER_OVERHEAD_BYTES, _SEGMENT_BYTES = 400, 48
+_REGEX_OVERHEAD_BYTES, _REGEX_BYTES_PER_BYTE = 600, 20
 
 Matcher = Callable[[bytes], object]  # returns a true value if the whole text matches
 Segment = list[bytes]  # one regular expression for each character
@@ -59,6 +62,13 @@ def compile_glob(pattern: bytes) -> Matcher:
         return match
     match_long = _long_text_matcher(first, middle, end)
     return lambda text: match(text) if len(text) <= SHORT_BYTES_MAX else match_long(text)
+
+
+def measure_pattern_bytes(pattern: bytes) -> int:
+    """Estimate the memory of a compiled pattern, without compiling it."""
+    if needs_regex(pattern):
+        return _REGEX_OVERHEAD_BYTES + _REGEX_BYTES_PER_BYTE * len(pattern)
+    return _MATCHER_OVERHEAD_BYTES + len(pattern) + _SEGMENT_BYTES * pattern.count(b"*")
 
 
 def needs_regex(pattern: bytes) -> bool:

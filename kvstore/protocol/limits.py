@@ -25,6 +25,8 @@ SMALL_REQUEST_BYTES: Final = 4 * 1024 * 1024
 # In the check for that memory, each argument counts this much more than its length, because it
 # becomes an object of its own.
 _ARGUMENT_OVERHEAD_BYTES: Final = 32
+# The memory of a parsed argument beyond its length: its object, and its place in a list.
+PARSED_ARGUMENT_BYTES: Final = 48
 
 
 def compute_room_bytes(room_bytes: int, arguments_count: int) -> int:

@@ -8,10 +8,12 @@ This module does no I/O. Read on in ``kvstore/store/commands/request_parser.py``
 ``kvstore/protocol/resp.py`` and ``kvstore/store/commands/text_protocol.py``.
 """
 
+from collections.abc import Sequence
 from typing import Final
 
 from kvstore.errors import KVError
 from kvstore.protocol.inline import LINE_BYTES_MAX
+from kvstore.protocol.limits import PARSED_ARGUMENT_BYTES
 
 # A parsed request: its argv, or the error that replaces it.
 ParsedRequest = list[bytes] | KVError
@@ -75,6 +77,22 @@ class Parser:
     def _mark_broken(self) -> None:
         self.broken = True
         self._buffer = b""
+
+
+_SAMPLED_REQUESTS_MAX: Final = 16
+_PARSED_REQUEST_BYTES: Final = 80  # the memory of a request's list, without its arguments
+
+
+def measure_requests_bytes(requests: Sequence[ParsedRequest]) -> int:
+    """Estimate the memory of parsed requests from a sample. Another thread may change the list."""
+    count = len(requests)
+    sample = requests[:: 1 + count // _SAMPLED_REQUESTS_MAX]
+    sample_bytes = sum(
+        _PARSED_REQUEST_BYTES + len(argv) * PARSED_ARGUMENT_BYTES + sum(map(len, argv))
+        for argv in sample
+        if isinstance(argv, list)
+    )
+    return sample_bytes * count // max(len(sample), 1)
 
 
 _SHORT_ESCAPES: Final = {

@@ -39,7 +39,12 @@ from kvstore.errors import (
 from kvstore.protocol.arguments import parse_canonical_int
 from kvstore.protocol.fast_path import ARG_BYTES_MAX, BULK_HEADER, parse_fast_path
 from kvstore.protocol.inline import LINE_BYTES_MAX, UNBALANCED_QUOTES, inline_arguments
-from kvstore.protocol.limits import BULK_BYTES_MAX, SMALL_REQUEST_BYTES, compute_room_bytes
+from kvstore.protocol.limits import (
+    BULK_BYTES_MAX,
+    PARSED_ARGUMENT_BYTES,
+    SMALL_REQUEST_BYTES,
+    compute_room_bytes,
+)
 from kvstore.protocol.parser import ParsedRequest, Parser
 from kvstore.protocol.replies import (
     ARRAY_TYPES,
@@ -131,6 +136,14 @@ class RequestScanner:
     @property
     def has_partial_request(self) -> bool:
         return self._missing > 0
+
+    @property
+    def held_bytes(self) -> int:
+        """The memory of the arguments that a partial request has so far."""
+        if not (count := len(self._argv)):
+            return 0
+        # ``_request_bytes`` includes the announced length of the argument that is arriving.
+        return self._request_bytes - max(self._bulk_bytes, 0) + count * PARSED_ARGUMENT_BYTES
 
     def has_partial_within(self, bytes_max: int, argc_max: int) -> bool:
         """Return whether there is a partial request whose announced size is within these limits."""

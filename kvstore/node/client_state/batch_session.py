@@ -72,7 +72,7 @@ from kvstore.protocol.limits import (
     SESSION_BATCH_BYTES_MAX,
     SESSION_BATCH_REQUESTS_MAX,
 )
-from kvstore.protocol.parser import ParsedRequest
+from kvstore.protocol.parser import ParsedRequest, measure_requests_bytes
 from kvstore.protocol.replies import Argv
 from kvstore.store.commands import registry
 from kvstore.store.state.batch_sessions import SESSION_ID_MAX
@@ -249,6 +249,11 @@ class BatchSessionMode:
             else:
                 ready.append(item)
         return ready
+
+    @property
+    def held_bytes(self) -> int:
+        """The memory of the requests that wait for the rest of their batch."""
+        return measure_requests_bytes(self._held)
 
     def release_held(self, client: ConnectionState) -> list[ParsedRequest]:
         """Return the buffered requests of the current batch, even if the batch is incomplete.

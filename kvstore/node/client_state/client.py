@@ -3,9 +3,9 @@
 import socket
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import cast
+from typing import Final, cast
 
 from kvstore.node.access.users import User
 from kvstore.node.client_state.batch_session import BatchSessionMode
@@ -24,11 +24,12 @@ from kvstore.node.client_state.unacked_pops import UnackedPops
 from kvstore.node.feeds.blocking.blocked_client import BlockedClient
 from kvstore.node.feeds.blocking.pop_acks import Delivery
 from kvstore.node.feeds.change_feed import Watcher
-from kvstore.node.feeds.output_buffers import DuplexSocket, OutputBuffer
+from kvstore.node.feeds.output_buffers import STALLED_S, DuplexSocket, OutputBuffer
 from kvstore.node.feeds.psync.replica_server import RdbFilter, RedisReplica
 from kvstore.node.feeds.tracking.tracking_table import ClientCache
 from kvstore.node.memory.consumer_reserve import ReserveClaim
 from kvstore.node.overload.arrival_order import Ticket
+from kvstore.node.overload.client_memory import EVICTED
 from kvstore.node.overload.fair_queue import Flow
 from kvstore.node.persistence.rdb_writer import Dialect
 from kvstore.node.service.active_clients import ClientGroup
@@ -36,16 +37,22 @@ from kvstore.node.service.barriers import Barrier, BarrierNeededError
 from kvstore.node.service.service import Service
 from kvstore.node.statistics.recent import TOOL_COMMANDS
 from kvstore.protocol.arguments import encode_arg
-from kvstore.protocol.parser import Parser
+from kvstore.protocol.limits import PARSED_ARGUMENT_BYTES
+from kvstore.protocol.parser import ParsedRequest, measure_requests_bytes
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_request
 from kvstore.protocol.subscription_kind import SubscriptionKind
 from kvstore.protocol.would_block import WouldBlockError
 from kvstore.settings.buffer_limits import BufferLimit
-from kvstore.store.commands.request_parser import ClientProtocol
+from kvstore.store.commands.request_parser import ClientProtocol, RequestParser
 from kvstore.store.data.engine.local_key_state import WatchedKeys
 from kvstore.store.state.transactions import CommandQueue
 from raft.requests.pending import PendingRequest
+
+# The memory that each of these takes, beyond the bytes that it needs in a log entry or a request.
+_QUEUED_COMMAND_BYTES: Final = 220
+_WATCHED_KEY_BYTES: Final = 380
+_AWAITED_KEY_BYTES: Final = 950
 
 
 class LastRequest:
@@ -166,8 +173,10 @@ class Client:
         self.replication = ReplicationState()
         # These two objects may hold input that was received but not executed yet. CLIENT LIST
         # reports the size of that input.
-        self.parser: Parser | None = None
+        self.parser: RequestParser | None = None
         self.reply_socket: DuplexSocket | None = None
+        # The requests that the client's thread is answering.
+        self.pipeline: Sequence[ParsedRequest] = ()
         # Opened when the client may get push messages. All its output then goes through this
         # buffer.
         self.output_buffer: OutputBuffer | None = None
@@ -251,6 +260,44 @@ class Client:
             barrier = service.node.read_barrier(forward_to_leader=True)
             self.shared_barrier = SharedBarrier()
             self.shared_barrier.set_passed(barrier, service.clock.now_s())
+
+    # ---- Memory: see ``kvstore/node/overload/client_memory.py`` ----
+
+    def measure_held_bytes(self) -> int:
+        """Estimate the memory that the client holds, apart from its output and its connection.
+
+        Any thread may call this. Whatever a client can make grow belongs here, unless it has its
+        own share of ``--max-memory``.
+        """
+        if self.is_killed:
+            return 0
+        watched = self.watched
+        size_bytes = watched.size_bytes + len(watched.versions) * _WATCHED_KEY_BYTES
+        for part in (self.parser, self.session_mode, self.cache, self.watcher):
+            if part is not None:
+                size_bytes += part.held_bytes
+        if self.reply_socket is not None:
+            size_bytes += self.reply_socket.received_bytes
+        if (queue := self.queue) is not None and not queue.is_aborted:
+            size_bytes += queue.size_bytes + queue.arguments_count * PARSED_ARGUMENT_BYTES
+            size_bytes += len(queue.commands) * _QUEUED_COMMAND_BYTES
+        if (blocked := self.blocked) is not None:
+            size_bytes += len(blocked.wait_entries) * _AWAITED_KEY_BYTES
+            size_bytes += measure_requests_bytes(self.pipeline or [[*blocked.argv]])
+        elif self.pipeline and (self.is_blocked or self.measure_idle_s() >= STALLED_S):
+            # While requests make progress, ``RequestBudget`` limits them instead.
+            size_bytes += measure_requests_bytes(self.pipeline)
+        return size_bytes
+
+    def measure_idle_s(self) -> float:
+        """Return the time since the client's last input, or 0 while this node works for it."""
+        if self.activity.is_executing() and not self.is_blocked:
+            return 0.0
+        return self.service.clock.now_s() - self.last_request.at_s
+
+    def evict(self) -> None:
+        """Disconnect the client to free its memory. Any thread may call this."""
+        self.kill(EVICTED)
 
     # ---- Users, transactions and subscriptions ----
 

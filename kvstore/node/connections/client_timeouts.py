@@ -68,6 +68,8 @@ class ClientTimeouts:
         service = self._service
         now_s, limit_s = service.clock.now_s(), service.settings.idle_s_max
         due_ids = service.active_clients.take_ids()
+        # This is the last chance to measure a client that has just become idle, or has left.
+        service.client_memory.measure(due_ids)
         if limit_s:
             due_ids.update(self._idle.take_older_than(now_s - limit_s))
         for client_id in due_ids:

@@ -390,8 +390,12 @@ class ClientConnection:
         self._answer(items)
 
     def _answer(self, items: Sequence[ParsedRequest]) -> None:
-        for replies in coalesce_replies(self.executor.execute(items)):
-            self._send(replies)
+        self.client.pipeline = items
+        try:
+            for replies in coalesce_replies(self.executor.execute(items)):
+                self._send(replies)
+        finally:
+            self.client.pipeline = ()
         if items:
             engine.finish(self.client)
 
@@ -556,6 +560,7 @@ class ClientConnection:
             data = b""
             self._record_failure(error)
         if len(data) > SHORT_INPUT_BYTES and is_new:
+            self._service.client_memory.wake_cron()
             cost_s = parse_cost_s(self.client, data)
             if not self._reader.try_charge_parsing(cost_s):
                 return self._postpone(data, cost_s)

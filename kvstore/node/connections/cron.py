@@ -63,6 +63,7 @@ class ServerCron:
         self._received = service.statistics.traffic.received.totals()
         self._resumed = threading.Event()  # Setting it ends the long sleep of an idle node.
         service.node.internal.call_when_idleness_ends(self._resumed.set)
+        service.client_memory.wake_cron = self._resumed.set
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
 

@@ -27,7 +27,7 @@ from kvstore.node.feeds.recent_changes import Item, RecentChanges, iter_changes_
 from kvstore.node.feeds.watcher_index import WatchIndex, literal_prefix
 from kvstore.node.persistence.state_machine import StoreMachine
 from kvstore.protocol.fast_path import FastPathSets
-from kvstore.protocol.glob_patterns import compile_glob
+from kvstore.protocol.glob_patterns import compile_glob, measure_pattern_bytes
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.store.commands.follow_messages import (
     DELETED_TYPE,
@@ -58,6 +58,7 @@ LAG_CHECK_S: Final = 1.0  # how often to check whether a lagging watcher has mis
 # The limits for one page of changes, which a lagging watcher gets at a time.
 PAGE_ITEMS: Final = 500
 PAGE_BYTES: Final = 64 * 1024
+_INDEX_BYTES: Final = 550  # the memory of a watcher's pattern in ``WatchIndex``
 
 
 class Watcher:
@@ -79,6 +80,7 @@ class Watcher:
         self.database = database
         self.patterns = {pattern: compile_glob(pattern) for pattern in patterns}
         self._prefixes = [*map(literal_prefix, patterns)]
+        self.held_bytes = sum(_INDEX_BYTES + len(p) + measure_pattern_bytes(p) for p in patterns)
         self.has_only_exact_keys = self._prefixes == [*patterns]  # no pattern has a wildcard
         self.may_read = may_read
         self.disconnect = disconnect

@@ -8,8 +8,8 @@ Rule 3: a client may send all its requests before it reads a reply (``DuplexSock
 Rule 4: no thread waits to send a push (``OutputBuffer``). The client is disconnected if too many
 bytes of pushes are queued for it, but never just because it reads them slowly.
 
-Used by ``kvstore/node/connections/connection.py``. ``kvstore/node/connections/listener.py`` enforces the
-global limit.
+Used by ``kvstore/node/connections/connection.py``. Under ``--max-memory``, replies and pushes also
+count toward the limit of ``kvstore/node/overload/client_memory.py``.
 """
 
 import errno
@@ -47,9 +47,17 @@ IDLE_S: Final = 5.0
 # keeps reading requests at this interval while it waits to send replies.
 READ_AHEAD_POLL_S: Final = 0.02
 BUFFER_POLL_S: Final = 1.0  # how often to recheck whether more requests may be buffered
+# A reply counts toward --max-memory once none of its chunks could be sent for this long. A slow
+# reader's socket may be tried only once in BUFFER_POLL_S, so this must be longer.
+STALLED_S: Final = 2 * BUFFER_POLL_S
 # As in Redis, a client with this many unsent bytes is disconnected at the next push. CONFIG SET
 # client-output-buffer-limit changes the limit for subscribers.
 PUSHES_WAITING_BYTES_MAX: Final = 32 * 1024 * 1024
+# The memory of a queued push beyond its length: once for the message, and once in each queue.
+_PUSH_OVERHEAD_BYTES: Final = 140
+_QUEUE_ITEM_BYTES: Final = 16
+# The memory of the results that a pipeline holds while it waits to send some of them.
+_RESULTS_BYTES: Final = REPLIES_BYTES_MAX * 3 // 2
 
 
 def coalesce_replies(replies: Iterable[Encoded]) -> Iterator[Encoded]:
@@ -60,23 +68,29 @@ def coalesce_replies(replies: Iterable[Encoded]) -> Iterator[Encoded]:
     group: list[bytes] = []
     size_bytes = 0
     for reply in replies:
-        if isinstance(reply, ChunkedBytes) or len(reply) > REPLIES_BYTES_MAX:
+        if isinstance(reply, ChunkedBytes) or len(reply) > CHUNK_BYTES:
             if group:
-                yield b"".join(group)
+                yield _take_joined(group)
             yield reply
         elif not reply:
             if group:
-                yield b"".join(group)
+                yield _take_joined(group)
         else:
             group.append(reply)
             size_bytes += len(reply)
-            if size_bytes <= REPLIES_BYTES_MAX:
+            if size_bytes <= CHUNK_BYTES:
                 continue
-            yield b"".join(group)
-        group.clear()
+            yield _take_joined(group)
         size_bytes = 0
     if group:
-        yield b"".join(group)
+        yield _take_joined(group)
+
+
+def _take_joined(group: list[bytes]) -> bytes:
+    """Join the replies and empty the list, so that a slow client does not hold them twice."""
+    joined = b"".join(group)
+    group.clear()
+    return joined
 
 
 def rechunk(buffers: Iterable[bytes]) -> Iterator[bytes | memoryview]:
@@ -101,12 +115,17 @@ def rechunk(buffers: Iterable[bytes]) -> Iterator[bytes | memoryview]:
 
 
 @dataclass(eq=False, slots=True)
-class _PendingSend:
+class PendingSend:
     """A large reply that is being sent."""
 
     buffers: Sequence[bytes]
     disconnect: Callable[[], None]
     progress_s: float  # when part of the reply was last sent successfully
+
+    @property
+    def source_bytes(self) -> int:
+        """The memory of the results that a single buffer, and the next ones, are encoded from."""
+        return 0 if isinstance(self.buffers, ChunkedBytes) else _RESULTS_BYTES
 
 
 class Sendable(Protocol):
@@ -156,6 +175,53 @@ class Traffic:
         self.sent.reset()
 
 
+class QueuedPushes:
+    """Counts the memory of the pushes in all output buffers. A shared message counts once."""
+
+    def __init__(self) -> None:
+        # An output buffer calls ``on_full`` after a push that leaves more than ``bytes_max`` here.
+        self.bytes_max = sys.maxsize
+        self.on_full: Callable[[], None] = lambda: None
+        # Guards the fields below. No other lock is taken while it is held.
+        self._lock = threading.Lock()
+        self._queue_counts: dict[int, int] = {}  # by the ``id`` of each message
+        self._long_sizes: dict[int, int] = {}  # by ``id``, for messages above REPLIES_BYTES_MAX
+        self.size_bytes = 0
+
+    def __contains__(self, message: bytes) -> bool:
+        return id(message) in self._queue_counts
+
+    @property
+    def largest_bytes(self) -> int:
+        """The size of the largest message, or 0 if none is long."""
+        with self._lock:
+            return max(self._long_sizes.values(), default=0)
+
+    def add(self, message: bytes) -> None:
+        """Count a message. The caller must keep a reference to it until it calls ``remove``."""
+        key = id(message)
+        with self._lock:
+            count = self._queue_counts.get(key, 0)
+            self._queue_counts[key] = count + 1
+            self.size_bytes += _QUEUE_ITEM_BYTES
+            if not count:
+                self.size_bytes += len(message) + _PUSH_OVERHEAD_BYTES
+                if len(message) > REPLIES_BYTES_MAX:
+                    self._long_sizes[key] = len(message)
+
+    def remove(self, messages: Iterable[bytes]) -> None:
+        with self._lock:
+            for message in messages:
+                key = id(message)
+                self.size_bytes -= _QUEUE_ITEM_BYTES
+                if count := self._queue_counts[key] - 1:
+                    self._queue_counts[key] = count
+                else:
+                    del self._queue_counts[key]
+                    self._long_sizes.pop(key, None)
+                    self.size_bytes -= len(message) + _PUSH_OVERHEAD_BYTES
+
+
 class ReplySender:
     """Sends replies, and limits the memory that unsent ones hold across all connections."""
 
@@ -169,7 +235,7 @@ class ReplySender:
         self.clock = clock
         # Guards the fields below. It is never held during I/O.
         self._lock = threading.Lock()
-        self._waiting: set[_PendingSend] = set()
+        self._waiting: set[PendingSend] = set()
         # The total size of the replies being sent. A shared buffer counts once for each client.
         self._bytes = 0
         # The total size of the requests that are buffered for clients that keep sending without
@@ -178,6 +244,7 @@ class ReplySender:
         self.traffic = traffic or Traffic()
         # The buffers with unsent data. Each adds and removes itself, under its own lock.
         self.backlogged: set[OutputBuffer] = set()
+        self.pushes = QueuedPushes()
 
     def can_buffer_requests(self, own_bytes: int) -> bool:
         """Whether to read more requests from a client that is not reading its replies.
@@ -201,7 +268,7 @@ class ReplySender:
             return
         buffers = replies if isinstance(replies, ChunkedBytes) else (replies,)
         size_bytes = reply_size_bytes(replies)
-        waiting = _PendingSend(buffers, disconnect, self.clock.now_s())
+        waiting = PendingSend(buffers, disconnect, self.clock.now_s())
         with self._lock:
             self._waiting.add(waiting)
             self._bytes += size_bytes
@@ -214,6 +281,17 @@ class ReplySender:
             with self._lock:
                 self._waiting.discard(waiting)
                 self._bytes -= size_bytes
+
+    def list_stalled(self, since_s: float) -> list[PendingSend]:
+        """Return the large replies of which nothing could be sent since this time."""
+        with self._lock:
+            return [each for each in self._waiting if each.progress_s <= since_s]
+
+    def abort(self, send: PendingSend) -> None:
+        """Disconnect the client of a reply, which is then no longer listed as stalled."""
+        with self._lock:
+            self._waiting.discard(send)
+        send.disconnect()
 
     def enforce_limit(self) -> None:
         """Disconnect clients that are not reading, if over the limit. Called periodically."""
@@ -367,10 +445,12 @@ class OutputBuffer:
         # The replies and push messages that are not sent yet. A thread named "output-drain" runs as
         # long as there are any.
         self._waiting: deque[Encoded] = deque()
-        self._waiting_bytes = 0
+        self._waiting_bytes = 0  # It leaves out what is already sent of a long item.
+        # The push messages among them, which ``QueuedPushes`` counts. It is empty once closed.
+        self._pushes: deque[bytes] = deque()
         # items queued so far, and how many of those were sent
         self._added_count = self._sent_count = 0
-        self._sent_s = 0.0  # when ``output-drain`` last sent a chunk
+        self.progress_s = 0.0  # when ``output-drain`` started, or last sent a chunk
         # The number of queued items up to and including the replies that ``send`` is waiting for.
         # ``send`` returns once ``_sent_count`` has reached it.
         self._awaited_count = 0
@@ -385,7 +465,31 @@ class OutputBuffer:
         with self._lock:
             if self._waiting:
                 self._enforce_limit_locked()
-            self._add_locked(message)
+            queued = self._add_locked(message)
+            if not isinstance(queued, bytes):
+                return
+            self._pushes.append(queued)
+            self._replies.pushes.add(queued)
+        pushes = self._replies.pushes
+        if pushes.size_bytes > pushes.bytes_max:
+            pushes.on_full()
+
+    @property
+    def has_pushes(self) -> bool:
+        """Whether closing the client would release any queued push."""
+        return bool(self._pushes)
+
+    def evict(self, reason: str) -> None:
+        """Disconnect the client to free its queued pushes, and log ``reason``. Never blocks."""
+        with self._lock:
+            if not self._is_closed:
+                log.warning(
+                    "a subscriber is cut off: %d bytes of messages wait%s, and %s",
+                    self._waiting_bytes,
+                    self._address and f" for {self._address}",
+                    reason,
+                )
+                self._close_locked()
 
     def enforce_limit(self) -> None:
         """Disconnect the client if its output buffer is over a configured limit. Never blocks.
@@ -439,7 +543,7 @@ class OutputBuffer:
                 if self._progress.wait(READ_AHEAD_POLL_S):
                     continue
                 while_waiting()
-                if self._replies.clock.now_s() > max(began_s, self._sent_s) + stall_s:
+                if self._replies.clock.now_s() > max(began_s, self.progress_s) + stall_s:
                     self._close_locked()
                     raise BlockingIOError(errno.EAGAIN, "the client does not read its replies")
             if is_refused or self._sent_count < mine:
@@ -476,15 +580,18 @@ class OutputBuffer:
 
     def _close_locked(self) -> None:
         self._is_closed = True
+        self._replies.pushes.remove(self._pushes)
+        self._pushes.clear()
         shutdown_socket(self._sock)
 
     def _fail_locked(self, error: OSError) -> None:
         self._was_reset |= isinstance(error, ConnectionResetError)
         self._close_locked()
 
-    def _add_locked(self, data: Encoded) -> None:
+    def _add_locked(self, data: Encoded) -> Encoded | None:
+        """Send what the socket takes at once, and queue the rest. Returns what was queued."""
         if self._is_closed:
-            return
+            return None
         if not self._waiting:
             try:
                 # Try to send a short message at once. Don't try with a long one: slicing off the
@@ -497,36 +604,50 @@ class OutputBuffer:
                 pass
             except OSError as error:
                 self._fail_locked(error)
-                return
+                return None
             if not data:
-                return
+                return None
             try:
                 threading.Thread(
                     target=self._send_backlog, name="output-drain", daemon=True
                 ).start()
             except RuntimeError:  # the process can't start another thread
                 self._close_locked()
-                return
+                return None
+            self.progress_s = self._replies.clock.now_s()
             self._replies.backlogged.add(self)
         self._waiting.append(data)
         self._waiting_bytes += reply_size_bytes(data)
         self._added_count += 1
+        return data
 
     # ---- Thread output-drain ----
 
     def sendall(self, data: bytes | memoryview, /) -> None:
         """Send one piece of a reply, however long that takes. ``ReplySender`` calls this."""
         self._sock.sendall(data)
-        self._sent_s = self._replies.clock.now_s()
+        with self._lock:
+            self._waiting_bytes -= len(data)
+            self.progress_s = self._replies.clock.now_s()
+
+    def _peek_batch_locked(self) -> list[Encoded]:
+        """Return the next items to send: one of any size, or several within CHUNK_BYTES."""
+        # If ``send`` is waiting for some replies, send nothing beyond them in this batch. Otherwise
+        # a failure on a later push message would make ``send`` report its replies as failed.
+        count = self._awaited_count - self._sent_count
+        batch: list[Encoded] = []
+        size_bytes = 0
+        for item in islice(self._waiting, count if count > 0 else None):
+            size_bytes += reply_size_bytes(item)
+            if batch and size_bytes > CHUNK_BYTES:
+                break
+            batch.append(item)
+        return batch
 
     def _send_backlog(self) -> None:
         while True:
             with self._lock:
-                # If ``send`` is waiting for some replies, send nothing beyond them in this
-                # iteration. Otherwise a failure on a later push message would make ``send`` report
-                # its replies as failed.
-                count = self._awaited_count - self._sent_count
-                waiting = tuple(islice(self._waiting, count if count > 0 else None))
+                waiting = self._peek_batch_locked()
             try:
                 for group in coalesce_replies(waiting):
                     self._replies.send(self, group, partial(shutdown_socket, self._sock))
@@ -538,9 +659,12 @@ class OutputBuffer:
                     self._progress.notify_all()
                 return
             with self._lock:
-                for replies in waiting:
+                sent_pushes = []
+                for item in waiting:
                     self._waiting.popleft()
-                    self._waiting_bytes -= reply_size_bytes(replies)
+                    if self._pushes and self._pushes[0] is item:
+                        sent_pushes.append(self._pushes.popleft())
+                self._replies.pushes.remove(sent_pushes)
                 self._sent_count += len(waiting)
                 self._progress.notify_all()
                 if not self._waiting:

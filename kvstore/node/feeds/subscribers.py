@@ -65,7 +65,6 @@ from kvstore.protocol.subscription_kind import Subscription, SubscriptionKind
 from kvstore.protocol.timeouts import FAILOVER_TIMEOUT_S
 from kvstore.store.data.engine.execution_context import PublishedMessage, PubSubEvent
 from kvstore.store.state.local.apply_observers import AppliedChanges, ApplyObserver
-from kvstore.store.state.subscriptions import measure_subscription
 from kvstore.version import LOGGED_MESSAGES_LEVEL
 from raft.core.errors import NoSpaceError, RaftError
 from raft.node import RaftNode
@@ -232,8 +231,9 @@ class Subscribers(ApplyObserver):
         Raises TooLargeError if the table has no room for them.
         """
         new = {(k, n) for k, n in subscriptions if n not in self.pubsub.list_names(client, k)}
-        added_bytes = sum(map(measure_subscription, new))
-        used_bytes = self._machine.store.subscriptions.size_bytes + self._pending_bytes
+        table = self._machine.store.subscriptions
+        added_bytes = sum(map(table.measure_added_bytes, new))
+        used_bytes = table.size_bytes + self._pending_bytes
         if new and used_bytes + added_bytes > self.table_bytes_max:
             raise TooLargeError(
                 f"the subscriptions of all clients may take {self.table_bytes_max} bytes at most: "

@@ -37,6 +37,7 @@ class ScriptCache:
         self._lock = threading.Lock()  # guards the fields below
         self._codes: OrderedDict[bytes, bytes] = OrderedDict()  # the local cache, by SHA-1
         self._size_bytes = 0
+        self._bytes_max = SCRIPTS_BYTES_MAX
         # The number of scripts added so far. It serves as a clock for the LRU cache: ``_used_at``
         # records for each script what this count was when the script was last used.
         self.added_count = 0
@@ -47,6 +48,15 @@ class ScriptCache:
         self._last_flush: bytes | None = None  # identifies the last SCRIPT FLUSH applied here
         self._flushes_count = 0
 
+    @property
+    def local_bytes(self) -> int:
+        """The size of the scripts in the local cache."""
+        return self._size_bytes
+
+    def set_memory_limit(self, bytes_max: int) -> None:
+        """Limit the local cache further. The next script that is added evicts any excess."""
+        self._bytes_max = min(bytes_max, SCRIPTS_BYTES_MAX)
+
     def add_local(self, code: bytes) -> bytes:
         """Add a script to the local cache. Returns its SHA-1."""
         sha = sha_of(code)
@@ -56,7 +66,9 @@ class ScriptCache:
                 self._codes[sha] = code
                 self._used_at[sha] = self.added_count = self.added_count + 1
                 self._size_bytes += len(code)
-                while len(self._codes) > SCRIPTS_MAX or self._size_bytes > SCRIPTS_BYTES_MAX:
+                # The new script stays even if it is over the limit, because EVALSHA may follow.
+                bytes_max = max(self._bytes_max, len(code))
+                while len(self._codes) > SCRIPTS_MAX or self._size_bytes > bytes_max:
                     evicted, evicted_code = self._codes.popitem(last=False)
                     self._size_bytes -= len(evicted_code)
                     self.evicted_used_at = self._used_at.pop(evicted)

@@ -208,6 +208,7 @@ def memory_section(service: Service) -> Mapping[str, object]:
         # Replicas read from the shared backlog, and have no buffers of their own.
         "mem_total_replication_buffers": backlog_bytes,
         "mem_clients_slaves": 0,
+        "mem_clients_normal": service.client_memory.size_bytes,
         "mem_cluster_links": 0,
         "active_defrag_running": int(service.defragmenter.is_running),
     }
@@ -441,7 +442,7 @@ def _stats_section(service: Service) -> Section:
         "expired_subkeys": context.local.expired_fields_count,
         "expired_keys": context.local.removed_counts["expired"],
         "evicted_keys": context.local.removed_counts["evicted"],
-        "evicted_clients": 0,
+        "evicted_clients": statistics.evicted_clients_count,
         "total_eviction_exceeded_time": int(excess.total_s * 1000),
         "current_eviction_exceeded_time": int(excess.current_s * 1000),
         "keyspace_hits": context.local.hits,

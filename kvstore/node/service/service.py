@@ -32,6 +32,7 @@ from kvstore.node.memory.consumer_reserve import ConsumerReserve
 from kvstore.node.memory.defragmenter import Defragmenter
 from kvstore.node.memory.memory_limit import MemoryLimit
 from kvstore.node.memory.resident_memory import HeapTrimmer
+from kvstore.node.overload.client_memory import ClientMemory, MeasuredClient
 from kvstore.node.overload.fair_queue import FairQueue
 from kvstore.node.overload.request_budget import RequestBudget
 from kvstore.node.peers.advertised_topology import ROUTING_MESSAGE, Routing
@@ -76,7 +77,9 @@ from kvstore.store.state.memory_budget import (
     memory_warnings,
     recent_bytes_max,
     requests_bytes_max,
+    scripts_bytes_max,
     subscriptions_bytes_max,
+    tracking_bytes_max,
 )
 from kvstore.store.state.migration import MIGRATION_KEY
 from kvstore.store.state.node_numbers import decode_node_numbers
@@ -100,7 +103,9 @@ _COMPACTING: Final = b"COMPACTING"
 BACKUPS_MAX: Final = 2
 
 
-class ConnectedClient(AclClient, RedirectTarget, IndexedClient, Subscriber, Protocol):
+class ConnectedClient(
+    AclClient, RedirectTarget, IndexedClient, MeasuredClient, Subscriber, Protocol
+):
     """A client in ``Service.clients``. See ``kvstore/node/client_state/client.py`` for its fields."""
 
     def pass_barrier(self, barrier: Barrier) -> None: ...
@@ -145,8 +150,7 @@ class Service:
         self.settings, self.node, self.machine, self.clock = settings, node, machine, node.clock
         assert machine.clock is node.clock
         self.clients: dict[int, ConnectedClient] = {}  # The connected clients, by id.
-        self.active_clients = ActiveClients(self.clients)
-        self.closed_tokens = ClosedTokens()
+        self.active_clients, self.closed_tokens = ActiveClients(self.clients), ClosedTokens()
         self.client_ids = ClientIdGenerator(node.cluster_clock, self._node_number)
         # The clients in a blocking command, WAIT or CLIENT PAUSE.
         self.blocked: dict[int, ConnectedClient] = {}
@@ -164,6 +168,7 @@ class Service:
         # Sends a plain-text command to a member's peer port. Returns None if it does not answer.
         self.query_member: Callable[[Member, str], Mapping[str, object] | None] = lambda *_: None
         self.replies = ReplySender(node.clock, traffic=self.statistics.traffic)
+        self.client_memory = ClientMemory(self.clients, self.replies, self.statistics)
         self.request_budget = RequestBudget(node.loop)
         self.fair_queue = FairQueue(node.loop, lambda: node.has_leader)
         self._heap_trimmer = HeapTrimmer()
@@ -357,6 +362,8 @@ class Service:
         self.feeds.changes.set_history_limit(recent_bytes_max(limit))
         self.feeds.subscribers.backlog.bytes_max = recent_bytes_max(limit)
         self.feeds.subscribers.table_bytes_max = subscriptions_bytes_max(limit)
+        self.feeds.tracking.table.memory_bytes_max = tracking_bytes_max(limit)
+        self.scripts.cache.set_memory_limit(scripts_bytes_max(limit))
         self.redis_replicas.set_memory_limit(limit)
 
     def _apply_keyspace_events(self) -> None:
@@ -454,6 +461,10 @@ class Service:
         problem = self.defragmenter.cron(self.memory.bytes_max)
         self.health.set_alarm(Code.MEMORY_EXCEEDED, problem)
         self.memory.cron()
+        self.client_memory.measure(self.active_clients.ids())
+        tables_bytes = self.store.subscriptions.size_bytes + self.scripts.cache.local_bytes
+        tables_bytes += self.feeds.tracking.table.memory_bytes
+        self.client_memory.cron(self.memory.bytes_max, self.store.memory_bytes, tables_bytes)
 
     @property
     def store(self) -> KeyValueStore:

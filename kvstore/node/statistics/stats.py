@@ -238,6 +238,7 @@ class Statistics:
         self.memory_peak_bytes = 0
         self.memory_excess = OverLimitTimer(clock)
         self.memory_full_s = -math.inf  # When memory was last over its limit.
+        self.evicted_clients_count = 0  # The clients that were closed to free their memory.
         self._slow_logged_s = 0.0  # When a slow write was last logged.
 
     def reset(self) -> None:
@@ -245,6 +246,7 @@ class Statistics:
         peak stay.
         """
         self.commands_count = self.connections_count = self.refusals_count = 0
+        self.evicted_clients_count = 0
         for counts in (self.command_counts, self.error_counts, self.rejected_counts, self.busy_s):
             counts.clear()
         self.propagated_errors.clear()

@@ -81,6 +81,12 @@ class RequestParser(Parser):
             self._scanner is not None and self._scanner.has_partial_request
         )
 
+    @property
+    def held_bytes(self) -> int:
+        """The memory of the partial request, parsed or not. Any thread may read this."""
+        scanner = self._scanner
+        return self.unread_bytes + (scanner.held_bytes if type(scanner) is RequestScanner else 0)
+
     def has_partial_within(self, bytes_max: int, argc_max: int) -> bool:
         """Return whether a RESP request is partly received, and is not too large so far.
 

@@ -54,6 +54,13 @@ _REQUESTS_SHARE: Final = 64
 _SAVE_SHARE: Final = 32
 _KEY_ACCESS_SHARE: Final = 8
 _SUBSCRIPTIONS_SHARE: Final = 8
+_SUBSCRIPTIONS_BYTES_MIN: Final = 8 << 20  # This is room for more than 10,000 channels.
+_TRACKING_SHARE: Final = 16
+_SCRIPTS_SHARE: Final = 16
+# Even on a full node with a small limit, one subscriber may fall as far behind as its own limit of
+# 32 MiB allows.
+_CLIENTS_BYTES_MIN: Final = 40 << 20
+_CLIENTS_SHARE: Final = 6
 _COMMAND_SHARE: Final = 8
 _COMMAND_BYTES_MIN: Final = 16 << 20
 # Job queue workers may write some data beyond the limit, so that they can drain a full node. That
@@ -120,7 +127,28 @@ def subscriptions_bytes_max(memory_bytes_max: int) -> int:
 
     They count toward the same memory limit as the keys, and must not crowd them out.
     """
-    return _buffer_bytes(memory_bytes_max, _SUBSCRIPTIONS_SHARE)
+    return max(_buffer_bytes(memory_bytes_max, _SUBSCRIPTIONS_SHARE), _SUBSCRIPTIONS_BYTES_MIN)
+
+
+def tracking_bytes_max(memory_bytes_max: int) -> int:
+    """Return the size limit for the table of the keys that clients may have cached."""
+    return _buffer_bytes(memory_bytes_max, _TRACKING_SHARE)
+
+
+def scripts_bytes_max(memory_bytes_max: int) -> int:
+    """Return the size limit for the scripts that a node keeps after EVAL."""
+    return _buffer_bytes(memory_bytes_max, _SCRIPTS_SHARE)
+
+
+def clients_bytes_max(memory_bytes_max: int, used_bytes: int) -> int:
+    """Return how much all clients may hold, if the data and the connections take ``used_bytes``.
+
+    Clients may borrow what the data does not use. On a full node they get a part of the margin.
+    """
+    if not memory_bytes_max:
+        return sys.maxsize
+    free_bytes = data_bytes_max(memory_bytes_max) - used_bytes
+    return max(free_bytes, memory_bytes_max // _CLIENTS_SHARE, _CLIENTS_BYTES_MIN)
 
 
 def key_access_bytes_max(memory_bytes_max: int) -> int:

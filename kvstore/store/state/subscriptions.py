@@ -20,7 +20,7 @@ The rows are system keys, and do not advance the revision. The caller holds the 
 from collections.abc import Iterable
 from typing import Final
 
-from kvstore.protocol.glob_patterns import Matcher, compile_glob
+from kvstore.protocol.glob_patterns import Matcher, compile_glob, measure_pattern_bytes
 from kvstore.protocol.keyspace_events import CHANNEL_PREFIX
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.subscriber_command import (
@@ -35,12 +35,23 @@ from kvstore.protocol.subscription_kind import Subscription, SubscriptionKind
 from kvstore.store.state.system_keys import SUBSCRIBER, SUBSCRIPTION, SystemKeyspace
 
 _GLOB_SIGNS: Final = b"*?[\\"
-_OVERHEAD_BYTES: Final = 256  # A subscription has a system key, and an item in several dicts.
+# Beside its system key, a subscription has an item in several dicts, here and in ``PubSub``. The
+# first subscription to a name also creates a dict for its subscribers.
+_OVERHEAD_BYTES: Final = 300
+_NAME_OVERHEAD_BYTES: Final = 350
 
 
-def measure_subscription(subscription: Subscription) -> int:
-    """Return the memory that a subscription takes in the table, roughly."""
+def _measure_subscription(subscription: Subscription) -> int:
+    """Return the memory that each subscriber's subscription takes beside its system key."""
     return len(subscription[1]) + _OVERHEAD_BYTES
+
+
+def _measure_name(subscription: Subscription) -> int:
+    """Return the memory that the subscribers of a channel or pattern share."""
+    kind, name = subscription
+    # The table and ``PubSub`` each compile a pattern.
+    matchers_bytes = 2 * measure_pattern_bytes(name) if kind is SubscriptionKind.PATTERN else 0
+    return len(name) + _NAME_OVERHEAD_BYTES + matchers_bytes
 
 
 class SubscriptionTable:
@@ -53,7 +64,7 @@ class SubscriptionTable:
         self.ids_by_owner: dict[bytes, dict[bytes, None]] = {}
         self.resumable_count = 0
         self.wants_events_count = 0
-        self.size_bytes = 0  # of all subscriptions, by ``measure_subscription``
+        self.size_bytes = 0  # an estimate of the memory of all subscriptions
         self._subscriptions: dict[bytes, dict[Subscription, None]] = {}  # by subscriber id
         self._counts: dict[SubscriptionKind, dict[bytes, int]] = {
             kind: {} for kind in SubscriptionKind
@@ -69,6 +80,12 @@ class SubscriptionTable:
                 counts[name] for name, matches in self._matchers.items() if matches(channel)
             )
         return count
+
+    def measure_added_bytes(self, subscription: Subscription) -> int:
+        """Return by how much one more subscriber of this name would raise ``size_bytes``."""
+        kind, name = subscription
+        shared_bytes = 0 if name in self._counts[kind] else _measure_name(subscription)
+        return _measure_subscription(subscription) + shared_bytes
 
     def apply(self, index: int, argv: Argv) -> SubscriberChange:
         """Apply a SUBSCRIBER command of the log entry ``index``."""
@@ -121,12 +138,13 @@ class SubscriptionTable:
             if subscription not in own:
                 continue
             del own[subscription]
-            self.size_bytes -= measure_subscription(subscription)
+            self.size_bytes -= _measure_subscription(subscription)
             self._system.set_keeping_revision(_subscription_key(id_, subscription), b"")
             kind, name = subscription
             self._counts[kind][name] -= 1
             if not self._counts[kind][name]:
                 del self._counts[kind][name]
+                self.size_bytes -= _measure_name(subscription)
                 if kind is SubscriptionKind.PATTERN:
                     del self._matchers[name]
         if not own:
@@ -165,7 +183,7 @@ class SubscriptionTable:
         if subscription in own:
             return False
         own[subscription] = None
-        self.size_bytes += measure_subscription(subscription)
+        self.size_bytes += self.measure_added_bytes(subscription)
         kind, name = subscription
         self._counts[kind][name] = self._counts[kind].get(name, 0) + 1
         if kind is SubscriptionKind.PATTERN and name not in self._matchers:

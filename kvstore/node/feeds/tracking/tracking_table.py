@@ -7,6 +7,7 @@ in Redis, keys of the same name in different databases count as one.
 No I/O. ``kvstore/node/feeds/tracking/tracker.py`` sends the invalidations.
 """
 
+import sys
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from itertools import islice
@@ -16,6 +17,11 @@ KEYS_MAX: Final = 1_000_000  # Redis' default
 # The limit for the total size of the tracked key names. It is needed because clients may read long
 # keys that do not exist.
 KEYS_BYTES_MAX: Final = 64 << 20
+# The memory of a tracked key beyond its name: once in the table, and once for each of its clients.
+_KEY_OVERHEAD_BYTES: Final = 150
+_ITEM_BYTES: Final = 90
+_PREFIX_OVERHEAD_BYTES: Final = 150
+_PENDING_BYTES: Final = 100  # the memory of an unsent invalidation, whose key clients share
 # The most pending invalidations per client. Beyond that, its whole cache is flushed.
 PENDING_MAX: Final = 10_000
 # A dummy log index for a change that no client made, such as an eviction. NOLOOP recognizes a
@@ -39,6 +45,7 @@ class ClientCache:
 
     def __init__(self) -> None:
         self.mode = TrackingMode()
+        self.prefixes_bytes = 0  # the memory that the prefixes of ``mode`` take
         self.keys: set[bytes] = set()  # the tracked keys
         # Pending invalidations, each with the first and last log index that changed the key.
         self.invalidated: dict[bytes, tuple[int, int]] = {}
@@ -49,6 +56,11 @@ class ClientCache:
         self.has_lost_target = False  # whether the client's redirect target is gone
         # whether CLIENT CACHING applies to the client's next command
         self.has_caching_override = False
+
+    @property
+    def held_bytes(self) -> int:
+        """The memory of the prefixes and the unsent invalidations. The table limits the keys."""
+        return self.prefixes_bytes + len(self.invalidated) * _PENDING_BYTES
 
     @property
     def has_invalidations(self) -> bool:
@@ -78,6 +90,7 @@ class TrackingTable:
 
     def __init__(self) -> None:
         self.keys_max = KEYS_MAX  # 0: there is no limit
+        self.memory_bytes_max = sys.maxsize  # the limit for ``memory_bytes``
         self.tracked: dict[bytes, Caches] = {}  # by key, oldest first
         self.items_count = 0  # (key, client) pairs
         self.prefixes: dict[bytes, Caches] = {}  # for broadcast mode
@@ -85,6 +98,12 @@ class TrackingTable:
         # changed key, ``key[:n]`` is looked up for each length n.
         self._prefix_lengths = Counter[int]()
         self._bytes = 0  # the total size of the tracked key names
+
+    @property
+    def memory_bytes(self) -> int:
+        """An estimate of the memory that the tracked keys take."""
+        overhead_bytes = len(self.tracked) * _KEY_OVERHEAD_BYTES + self.items_count * _ITEM_BYTES
+        return self._bytes + overhead_bytes
 
     def set_mode(self, cache: ClientCache, mode: TrackingMode) -> None:
         """Change a client's CLIENT TRACKING options, including its BCAST prefixes.
@@ -98,6 +117,7 @@ class TrackingTable:
         self._prefix_lengths -= Counter(map(len, cache.mode.prefixes))
         self._prefix_lengths += Counter(map(len, mode.prefixes))
         cache.mode = mode
+        cache.prefixes_bytes = sum(len(each) + _PREFIX_OVERHEAD_BYTES for each in mode.prefixes)
         for prefix in mode.prefixes:
             self.prefixes[prefix] = (*self.prefixes.get(prefix, ()), cache)
 
@@ -122,11 +142,16 @@ class TrackingTable:
         Returns the clients that must be sent invalidations for those keys.
         """
         invalidated: CacheSet = {}
-        while len(self.tracked) > self.keys_max > 0 or self._bytes > KEYS_BYTES_MAX:
+        while (
+            len(self.tracked) > self.keys_max > 0
+            or self._bytes > KEYS_BYTES_MAX
+            or self.memory_bytes > self.memory_bytes_max
+        ):
             # Evict in batches, because finding a dict's first key is slow after many deletions at
             # the front.
-            excess = len(self.tracked) - (self.keys_max or len(self.tracked))
-            for old in [*islice(self.tracked, max(excess, 1 + self.keys_max // 1000))]:
+            count_max = self.keys_max or len(self.tracked)
+            excess = len(self.tracked) - count_max
+            for old in [*islice(self.tracked, max(excess, 1 + count_max // 1000))]:
                 self._invalidate_key(old, NO_CLIENT, invalidated)
         return invalidated
 

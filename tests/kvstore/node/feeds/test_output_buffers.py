@@ -41,7 +41,7 @@ def test_chunked_and_whole_reply_encodings_give_the_same_bytes(reply: Reply) -> 
 
 def test_coalescing_joins_short_replies_without_copying_long_ones() -> None:
     """Without copies, a value that many clients read is in memory only once."""
-    long, half = ChunkedBytes([bytes(REPLIES_BYTES_MAX)]), b"h" * (REPLIES_BYTES_MAX // 2)
+    long, half = ChunkedBytes([bytes(REPLIES_BYTES_MAX)]), b"h" * (CHUNK_BYTES // 2)
     replies: list[Encoded] = [b"a", b"b", long, b"c", half, half, half, b"d"]
 
     groups = list(coalesce_replies(replies))

@@ -105,7 +105,7 @@ def test_publish_counts_the_subscriptions_of_all_nodes(dial, commit, node):
 
 def test_subscriptions_of_all_clients_leave_most_memory_to_the_keys(dial, node):
     other = dial("CONFIG SET maxmemory 16mb", "SET key value", is_plain=True)
-    names = [f"{number:04}" * 1000 for number in range(300)]  # over half of the allowed 2 MiB
+    names = [f"{number:04}" * 1000 for number in range(700)]  # three quarters of the allowed 8 MiB
     first, second = dial(is_plain=True), dial(is_plain=True)
     first.send(f"SUBSCRIBE {' '.join(names)}")
     assert [first.read()[2] for _ in names][-1] == len(names)
