@@ -31,6 +31,7 @@ from kvstore.store.state.memory_budget import clients_bytes_max
 # An idle connection takes this much, with its thread. It leaves less room for the rest, but only
 # --max-clients limits the number of connections.
 CONNECTION_BYTES: Final = 28 * 1024
+TLS_BYTES: Final = 32 * 1024  # TLS adds this much to each connection.
 # A client that holds less is not counted, because closing it would free next to nothing.
 _HELD_BYTES_MIN: Final = 4096
 # Clients that make progress count as idle for this long, so that their sizes decide their order.
@@ -77,17 +78,17 @@ class ClientMemory:
         self._held_bytes: dict[int, int] = {}  # by client id
         self._total_held_bytes = 0
         self._stalled_bytes = 0  # the size of the unread replies at the last check
-        self._tables_bytes = 0
+        self._other_bytes = 0
 
     @property
     def size_bytes(self) -> int:
-        """An estimate of the memory that all clients hold, with their connections and tables."""
+        """An estimate of the memory that all clients hold, including what has other limits."""
         return self._fixed_bytes + self._counted_bytes
 
     @property
     def _fixed_bytes(self) -> int:
         """The memory that has other limits. It only leaves less room for what counts here."""
-        return len(self._clients) * CONNECTION_BYTES + self._tables_bytes
+        return len(self._clients) * CONNECTION_BYTES + self._other_bytes
 
     @property
     def _counted_bytes(self) -> int:
@@ -103,12 +104,13 @@ class ClientMemory:
                     self._held_bytes[client_id] = size_bytes
                     self._total_held_bytes += size_bytes
 
-    def cron(self, memory_bytes_max: int, data_bytes: int, tables_bytes: int) -> None:
+    def cron(self, memory_bytes_max: int, data_bytes: int, other_bytes: int) -> None:
         """Enforce the limit that follows from this ``--max-memory`` and this size of the data.
 
-        ``tables_bytes`` is the size of the subscriptions, the tracked keys and the cached scripts.
+        ``other_bytes`` is the size of the subscriptions, the tracked keys, the cached scripts and
+        the state of TLS.
         """
-        self._tables_bytes = tables_bytes
+        self._other_bytes = other_bytes
         self._bytes_max = clients_bytes_max(memory_bytes_max, data_bytes + self._fixed_bytes)
         self._enforce_limit()
 

@@ -32,7 +32,7 @@ from kvstore.node.memory.consumer_reserve import ConsumerReserve
 from kvstore.node.memory.defragmenter import Defragmenter
 from kvstore.node.memory.memory_limit import MemoryLimit
 from kvstore.node.memory.resident_memory import HeapTrimmer
-from kvstore.node.overload.client_memory import ClientMemory, MeasuredClient
+from kvstore.node.overload.client_memory import TLS_BYTES, ClientMemory, MeasuredClient
 from kvstore.node.overload.fair_queue import FairQueue
 from kvstore.node.overload.request_budget import RequestBudget
 from kvstore.node.peers.advertised_topology import ROUTING_MESSAGE, Routing
@@ -462,9 +462,11 @@ class Service:
         self.health.set_alarm(Code.MEMORY_EXCEEDED, problem)
         self.memory.cron()
         self.client_memory.measure(self.active_clients.ids())
-        tables_bytes = self.store.subscriptions.size_bytes + self.scripts.cache.local_bytes
-        tables_bytes += self.feeds.tracking.table.memory_bytes
-        self.client_memory.cron(self.memory.bytes_max, self.store.memory_bytes, tables_bytes)
+        other_bytes = self.store.subscriptions.size_bytes + self.scripts.cache.local_bytes
+        other_bytes += self.feeds.tracking.table.memory_bytes
+        if self.certificates is not None:
+            other_bytes += len(self.clients) * TLS_BYTES
+        self.client_memory.cron(self.memory.bytes_max, self.store.memory_bytes, other_bytes)
 
     @property
     def store(self) -> KeyValueStore:
