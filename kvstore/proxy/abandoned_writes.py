@@ -12,6 +12,9 @@ Rule 2: a write that ONCE FENCE has cancelled causes none, so its copy is execut
 Rule 3: a write is remembered for REMEMBER_S. Time in which no node serves does not count, because a
 library can't finish its retry then.
 
+Rule 4: it may be in doubt where the abandoned pipeline began. If a new client begins with the write
+that probably was its first, the writes before that one cause no refusal.
+
 ``sent_writes.py`` computes the *digest* that stands for a write here.
 """
 
@@ -38,6 +41,9 @@ class AbandonedWrites:
         # The pipelines whose last batch is not fenced yet, by the id of their session. Each has the
         # digests of its earlier batches, and the writes of that last batch.
         self._unfenced: dict[int, tuple[Iterable[int], BatchWrites]] = {}
+        # Maps the probable first write of a pipeline to the writes before it, and the
+        # ``_serving_s`` at which it was added (rule 4). The oldest comes first.
+        self._doubts: OrderedDict[int, tuple[Sequence[int], float]] = OrderedDict()
         self._serving_s = 0.0
 
     def __bool__(self) -> bool:
@@ -62,6 +68,16 @@ class AbandonedWrites:
         self.add(executed)
         self.add(digest for position, digest in batch if position < done_count)
 
+    def add_doubt(self, first: int, before: Sequence[int]) -> None:
+        """Note that a pipeline began with the write ``first``, or with one of those ``before``."""
+        self._doubts.pop(first, None)
+        self._doubts[first] = before, self._serving_s
+
+    def on_first_write(self, digest: int) -> None:
+        """Note the first write of a new client, which may show where a pipeline began."""
+        for each in self._doubts.pop(digest, ((), 0.0))[0]:
+            self.take(each)
+
     def take(self, digest: int) -> bool:
         """Return whether a write with this digest must be refused, and use up that refusal."""
         count, added_s = self._executed.get(digest, (0, 0.0))
@@ -74,6 +90,6 @@ class AbandonedWrites:
     def age(self, serving_s: float) -> None:
         """Forget old writes, now that the cluster has served for another ``serving_s`` seconds."""
         self._serving_s += serving_s
-        executed = self._executed
-        while executed and next(iter(executed.values()))[1] + REMEMBER_S <= self._serving_s:
-            executed.popitem(last=False)
+        for table in self._executed, self._doubts:
+            while table and next(iter(table.values()))[1] + REMEMBER_S <= self._serving_s:
+                table.popitem(last=False)

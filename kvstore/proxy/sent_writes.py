@@ -19,8 +19,9 @@ place among the node's replies. If the client gives up on that error too, the re
 
 "Just before" needs a bound, or a client in a loop would get an error for each round that it has ever
 made. A *piece* is the input that arrives before the client has all replies, for at most PIECE_S_MAX.
-A library sends a pipeline in pieces when its buffer is full, so a long piece is joined to its
-neighbors. Of the short ones, the last SHORT_PIECES_MAX count. A pause of PAUSE_S ends every pipeline.
+A library sends a pipeline in pieces when its buffer is full, so a long piece begins a *run*, which
+goes on until two short pieces or a pause of PAUSE_S. Any other piece is a run by itself. The
+remembered writes are those of the last run, and of the OLD_RUNS_MAX runs just before it.
 """
 
 from array import array
@@ -50,7 +51,7 @@ from kvstore.proxy.shared import Shared
 PIPELINE_WRITES_MAX: Final = 65_536
 PIECE_S_MAX: Final = 1.0
 LONG_PIECE_BYTES_MIN: Final = 4000  # The smallest buffer of a known library has 4 KiB.
-SHORT_PIECES_MAX: Final = 16
+OLD_RUNS_MAX: Final = 16
 PAUSE_S: Final = 2.0
 _DIGEST: Final = itemgetter(1)
 _REFUSED: Final = -1  # the position of a refused write, which no fence can cancel
@@ -69,11 +70,14 @@ class SentWrites:
         "_earlier",
         "_has_stalled",
         "_input_s",
-        "_old_pieces",
+        "_is_in_long_run",
+        "_is_new",
+        "_old_runs",
         "_piece_bytes",
         "_piece_s",
         "_refused_count",
         "_relay",
+        "_run_s",
         "_session",
         "_shared",
     )
@@ -81,14 +85,17 @@ class SentWrites:
     def __init__(self, shared: Shared, session: Session, relay: Relay) -> None:
         self._shared, self._session, self._relay = shared, session, relay
         session.screen = self._screen
-        # The writes of the current piece, and of those that are joined to it: (position, digest)
-        # for its latest batch with a write, and the digests of the batches before that.
+        # The writes of the current run: (position, digest) for its latest batch with a write, and
+        # the digests of the batches before that.
         self._batch: list[tuple[int, int]] = []
         self._earlier = array("q")
-        # The pieces before it, each with the time of its last input.
-        self._old_pieces: list[tuple[float, array[int]]] = []
+        # The runs before it, each with the time of its last input.
+        self._old_runs: list[tuple[float, array[int]]] = []
         self._refused_count = self._piece_bytes = 0
-        self._piece_s = self._input_s = 0.0  # when the piece began, and when input last came
+        self._is_in_long_run = False
+        self._run_s = self._piece_s = 0.0  # when the current run and piece began
+        self._input_s = 0.0  # when input last came
+        self._is_new = True  # The client has sent no write yet.
         # What the client has given up on: a stall, or else this request, or nothing.
         self._has_stalled = False
         self._awaited: Request | None = None
@@ -99,23 +106,27 @@ class SentWrites:
         """Note input from the client. ``is_answered`` says that it has had all its replies."""
         time_s = now_s()
         if is_answered or time_s >= self._piece_s + PIECE_S_MAX:
-            is_long = max(size_bytes, self._piece_bytes) >= LONG_PIECE_BYTES_MIN
+            was_long = self._piece_bytes >= LONG_PIECE_BYTES_MIN
+            goes_on = was_long or (self._is_in_long_run and size_bytes >= LONG_PIECE_BYTES_MIN)
+            self._is_in_long_run = goes_on and time_s < self._input_s + PAUSE_S
             if self._batch or self._earlier:
-                self._end_piece(time_s, is_long=is_long)
+                self._end_piece()
+            if not self._is_in_long_run:
+                self._run_s = time_s
             self._refused_count, self._piece_bytes, self._piece_s = 0, 0, time_s
         self._piece_bytes += size_bytes
         self._input_s = time_s
 
-    def _end_piece(self, time_s: float, *, is_long: bool) -> None:
+    def _end_piece(self) -> None:
         # A batch in flight stays, because only a fence can tell how much of it was executed.
         if not self._session.has_write_in_flight:
             self._retire_batch()
-        if is_long and time_s < self._input_s + PAUSE_S:
+        if self._is_in_long_run:
             del self._earlier[: -PIPELINE_WRITES_MAX // 2]
         else:
-            self._old_pieces.append((self._input_s, self._earlier))
+            self._old_runs.append((self._input_s, self._earlier))
             self._earlier = array("q")
-            del self._old_pieces[:-SHORT_PIECES_MAX]
+            del self._old_runs[:-OLD_RUNS_MAX]
 
     def _retire_batch(self) -> None:
         if len(self._earlier) < PIPELINE_WRITES_MAX:
@@ -134,11 +145,13 @@ class SentWrites:
             return False
         if self._batch:
             self._retire_batch()
-        self._batch = writes
+        self._batch, is_first, self._is_new = writes, self._is_new, False
         abandoned, count_before = self._shared.abandoned_writes, self._refused_count
         # After CLIENT REPLY OFF, a client waits for no reply, and would not see a refusal.
         if not (abandoned or count_before) or self._relay.drops_replies:
             return False
+        if is_first:
+            abandoned.on_first_write(writes[0][1])
         self._detect_copy_before_wait(batch)
         for at, (position, digest) in enumerate(writes):
             if abandoned.take(digest) or self._refused_count >= PIPELINE_WRITES_MAX // 2:
@@ -185,13 +198,15 @@ class SentWrites:
             self._abandon_before_wait(self._awaited)
 
     def _abandon_all(self) -> None:
-        abandoned, oldest_s = self._shared.abandoned_writes, self._piece_s - PAUSE_S
-        recent = (digests for ended_s, digests in self._old_pieces if ended_s > oldest_s)
-        executed = array("q", chain(*recent, self._earlier))
+        abandoned, oldest_s = self._shared.abandoned_writes, self._run_s - PAUSE_S
+        old = array("q", chain(*(run for ended_s, run in self._old_runs if ended_s > oldest_s)))
+        first = next(chain(self._earlier, map(_DIGEST, self._batch)), None)
+        if old and first is not None and first not in old:
+            abandoned.add_doubt(first, old)
         if (session_id := self._session.unfenced_id) is None:
-            abandoned.add(chain(executed, map(_DIGEST, self._batch)))
+            abandoned.add(chain(old, self._earlier, map(_DIGEST, self._batch)))
         else:
-            abandoned.add_unfenced(session_id, executed, self._batch)
+            abandoned.add_unfenced(session_id, old + self._earlier, self._batch)
 
     def _abandon_before_wait(self, awaited: Request) -> None:
         # A slow read may be the first sign of a stall, and end a pipeline of long pieces.

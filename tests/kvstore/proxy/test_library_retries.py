@@ -279,7 +279,17 @@ def test_client_in_a_loop_gets_few_refusals_after_a_stall(site) -> None:
         client.call(*INCR)
     site.abandon(INCR, client=client)
 
-    assert count_refusals(site.connect().pipeline([INCR] * 200)) == sent_writes.SHORT_PIECES_MAX + 1
+    assert count_refusals(site.connect().pipeline([INCR] * 200)) == sent_writes.OLD_RUNS_MAX + 1
+
+
+@simulated
+def test_retry_of_the_last_write_alone_clears_the_writes_before_it(site) -> None:
+    client = site.connect()
+    assert client.call("INCR", "m") == 1
+    site.abandon(INCR, client=client)
+
+    assert site.connect().call(*INCR).code == "UNKNOWN"
+    assert site.connect().call("INCR", "m") == 2
 
 
 WAITS = [("BLPOP", "jobs", 0), ("XREAD", "BLOCK", 0, "STREAMS", "events", "0")]
