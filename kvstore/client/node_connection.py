@@ -13,6 +13,7 @@ from kvstore.errors import (
     UNKNOWN_AT_WITNESS,
     AccessError,
     KVError,
+    NoPrimaryError,
     ProtocolError,
 )
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
@@ -46,6 +47,8 @@ class NodeConnection:
                     and error_kind(reply) is ErrorKind.WITNESS_HAS_NO_USERS
                 ):
                     raise ConnectionError(UNKNOWN_AT_WITNESS)
+                if isinstance(reply, NoPrimaryError):  # This node does not serve, but others may.
+                    raise ConnectionError(str(reply))
                 if isinstance(reply, KVError):
                     raise reply
         except BaseException:

@@ -68,7 +68,11 @@ def _awaiting_reply() -> Iterator[None]:
 
 def _login_hint(message: str) -> str:
     kind = error_kind(message)
-    if kind in (ErrorKind.NODE_HAS_NO_PASSWORD, ErrorKind.WITNESS_HAS_NO_USERS):
+    if kind in (
+        ErrorKind.NODE_HAS_NO_PASSWORD,
+        ErrorKind.NODE_CLOSED,
+        ErrorKind.WITNESS_HAS_NO_USERS,
+    ):
         # No password would help with these errors. Only the node's settings can fix them.
         return ""
     if kind is ErrorKind.TLS_REQUIRED:

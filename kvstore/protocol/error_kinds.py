@@ -36,6 +36,7 @@ class ErrorKind(Enum):
     NO_THREAD_LEFT = r"the server has no thread left"
     WITNESS_HAS_NO_USERS = r"this node is a witness, which knows no users"
     WITNESS_HAS_NO_DATA = r"this node is a witness"
+    NODE_CLOSED = "this node serves no client"
     NODE_HAS_NO_PASSWORD = r"--password-file"
 
     # Errors from the operating system or OpenSSL. They are matched by text too, because a report or

@@ -23,8 +23,10 @@ from raft.util.text_file import read_text
 DEFAULT_USER: Final = "default"  # for clients that give no user name
 _EXPIRING_LINE: Final = re.compile(r"(.*\S)\s+expires?(?:\s*=|[:\s]+(?=\d))(.*)", re.IGNORECASE)
 _MISPLACED_EXPIRY: Final = re.compile(r"expir\w*\W{0,3}(?:[=:]|\s\d)", re.IGNORECASE)
-# A word that is a date, an option or the start of a comment.
-_ANNOTATION: Final = re.compile(r"(?:^|[\s=:(])\d{4}-\d\d-\d\d|\s(?:[\w-]+\s*=|#)")
+# A date, an option, the start of a comment, or a word about expiring that something follows.
+_ANNOTATION: Final = re.compile(
+    r"(?:^|[\s=:(,;])\d{4}-\d\d-\d\d|\s(?:[\w-]+\s*=|#|expir\w*\W+\S)", re.IGNORECASE
+)
 _COMMENT: Final = re.compile(r"\s*#+(\s.*)?")
 
 

@@ -368,7 +368,8 @@ class AccessControl:
     @property
     def _is_optional(self) -> bool:
         """Whether ``--access-optional`` lets clients in without a login."""
-        return self._settings.access_optional and not self._list_required()
+        is_optional = self._settings.access_optional
+        return is_optional and {*self._list_required()} <= {Protection.CERTIFICATE}
 
     @property
     def is_tls_optional(self) -> bool:

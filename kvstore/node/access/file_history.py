@@ -4,11 +4,14 @@ Each node has its own copy of the file. A restart or ``ACL LOAD`` applies that c
 an outdated one would undo a revocation. The replicated state therefore keeps the file's history.
 
 Rule 1: the *current version* is the last one whose lines were all in effect. Its *holders* are the
-members whose copies have been seen with it. If a holder's copy differs now, it was edited.
+members whose copies have been seen with it. If a holder's copy differs now, it was *edited*.
 
-Rule 2: a *login* is a user's name with one of its passwords, or with ``nopass``. A line *revives* a
-login if an earlier version had that login, and the user has lost it since. Such a line may also
-come from an old image of a holder's machine, so a restart never applies it.
+Rule 2: an old image of a holder's machine looks like an edit too. So a restart applies an edit only
+once most voters have it. Until then it only deletes users, and only if the copy is no old version.
+
+Rule 3: a *login* is a user's name with one of its passwords, or with ``nopass``. A line *revives* a
+login if an earlier version had that login, and the user has lost it since. A restart never
+applies such a line.
 
 This module does no I/O. ``kvstore/node/service/user_writer.py`` stores the history.
 """
@@ -16,9 +19,9 @@ This module does no I/O. ``kvstore/node/service/user_writer.py`` stores the hist
 import hashlib
 import json
 from collections.abc import Collection, Iterable
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
-from typing import Final, Self, cast
+from typing import Any, Final, Self, cast
 
 from kvstore.node.access.users import User
 from kvstore.protocol.arguments import encode_arg
@@ -37,12 +40,11 @@ class FileHistory:
     holders: list[MemberId] = field(default_factory=list)
     # Short hashes of all versions, their holders and their logins, with the newest last.
     fingerprints: list[str] = field(default_factory=list)
+    edits: dict[MemberId, str] = field(default_factory=dict)  # the digest of each edited copy
 
     @classmethod
     def decode(cls, text: bytes | None) -> Self:
-        fields = cast(dict[str, list[str]], parse_json(text or b"{}"))
-        digest = str(fields.get("digest", ""))
-        return cls(digest, fields.get("holders", []), fields.get("fingerprints", []))
+        return cls(**cast(dict[str, Any], parse_json(text or b"{}")))
 
     def encode(self) -> bytes:
         return json.dumps(asdict(self), separators=(",", ":")).encode()
@@ -52,18 +54,33 @@ class FileHistory:
         return frozenset(self.fingerprints)
 
     def with_version(
-        self, digest: str, lines: Iterable[User], holders: Iterable[MemberId]
+        self, digest: str, lines: Iterable[User], holders: Collection[MemberId]
     ) -> FileHistory:
         """Return the history with this version as the current one, and with these holders too."""
-        holders = sorted({*holders, *(self.holders if digest == self.digest else ())})
+        is_same = digest == self.digest
+        edits = {key: each for key, each in self.edits.items() if is_same and key not in holders}
+        holders = sorted({*holders, *(self.holders if is_same else ())})
         logins = {each for line in lines for each in _fingerprint_logins(line)}
         new = {*map(_fingerprint, (digest, *holders)), *logins}
         old = [each for each in self.fingerprints if each not in new]
-        return FileHistory(digest, holders, [*old[-OLD_FINGERPRINTS_MAX:], *sorted(new)])
+        return FileHistory(digest, holders, [*old[-OLD_FINGERPRINTS_MAX:], *sorted(new)], edits)
 
     def is_edit(self, digest: str, member_id: MemberId) -> bool:
         """Whether this member's copy was the current version, and has changed since."""
         return member_id in self.holders and digest != self.digest
+
+    def with_edit(self, digest: str, member_id: MemberId) -> FileHistory:
+        """Return the history with this member's copy among the edits, if it is one."""
+        is_edit = self.is_edit(digest, member_id)
+        return replace(self, edits=self.edits | {member_id: digest}) if is_edit else self
+
+    def is_agreed(self, digest: str, voters: Collection[MemberId]) -> bool:
+        """Whether this edit has reached most of the ``voters`` that had the current version."""
+        holders = [each for each in self.holders if each in voters]
+        return 2 * sum(self.edits.get(each) == digest for each in holders) > len(holders)
+
+    def is_old_version(self, digest: str) -> bool:
+        return _fingerprint(digest) in self._known
 
     def is_revival(self, line: User, stored: User | None) -> bool:
         """Whether this line would give the stored user a login that was taken from it."""
@@ -76,7 +93,7 @@ class FileHistory:
         Its copy may be from before the history began.
         """
         is_unknown = _fingerprint(member_id) not in self._known
-        return _fingerprint(digest) in self._known or (
+        return self.is_old_version(digest) or (
             is_unknown and any(each in members for each in self.holders)
         )
 

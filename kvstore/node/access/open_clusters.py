@@ -30,6 +30,7 @@ from kvstore.version import PASSWORD_RECORD_LEVEL
 
 _GIVE_PASSWORD: Final = "Give every node --password-file FILE (with kv-cluster, after --)"
 
+_OF_SETTINGS: Final = Protection.PASSWORD, Protection.CERTIFICATE
 _ALLOW_OPEN: Final = (
     "To restore it open to all local users, add --restore-unprotected (with kv-cluster, before --)"
 )
@@ -85,7 +86,7 @@ def check_backup(
     if _demands_login(settings) or not (default and default.is_open):
         return
     if not settings.restore_unprotected:
-        if had := [each.noun for each in Protection if read(each.key)]:
+        if had := [each.noun for each in _OF_SETTINGS if read(each.key)]:
             raise ConfigError(
                 f"the backup's cluster had {' and '.join(had)}, and the restored one would have no "
                 f"protection. {_GIVE_PASSWORD}. It may be a new password. {_ALLOW_OPEN}"

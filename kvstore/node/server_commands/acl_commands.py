@@ -120,11 +120,13 @@ def _changed_default_user(rules: Sequence[bytes], own: Collection[str], old: Use
 def _means_to_revoke(rules: Sequence[bytes], old: User) -> bool:
     """Whether these rules are meant to end all passwords that the user ``default`` accepts.
 
-    There are two exceptions. With ``reset``, the rules define the stored user anew, as an imported
-    line does. And ``resetpass`` alone removes the stored passwords, if there are any.
+    There are two exceptions. ``resetpass`` alone removes the stored passwords, if there are any. And
+    an import defines the stored user anew, with ``reset`` and the hash of each password.
     """
     keywords = {rule.lower() for rule in rules}
-    if b"reset" in keywords or (keywords == {b"resetpass"} and old.passwords):
+    if b"reset" in keywords:
+        return any(b"#" + each.encode() not in keywords for each in _hashes_of(rules, b">"))
+    if keywords == {b"resetpass"} and old.passwords:
         return False
     return not keywords.isdisjoint((b"resetpass", b"nopass"))
 

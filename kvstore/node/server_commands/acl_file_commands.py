@@ -90,10 +90,12 @@ def _check_copy_is_not_outdated(service: Service, lines: Sequence[User]) -> None
     writer, node = UserWriter(service), service.node
     history, digest, own_id = writer.read_history(), digest_users(lines), node.identity.member_id
     members = [each.member_id for each in node.membership.members]
-    if own_id in history.holders or digest == history.digest or service.is_only_member:
+    is_current = digest == history.digest
+    is_newest = history.is_edit(digest, own_id) or (is_current and not history.edits)
+    if is_newest or service.is_only_member:
         return
     is_revival = any(history.is_revival(each, writer.find(each.name)) for each in lines)
-    if is_revival or history.is_outdated(digest, own_id, members):
+    if is_revival or (not is_current and history.is_outdated(digest, own_id, members)):
         raise BadRequestError(
             f"no user was changed, because {service.settings.acl_file} on {node.identity.node_id} "
             "has missed a change of the users. Copy the current file there. If this one is right, "

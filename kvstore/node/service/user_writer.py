@@ -136,13 +136,20 @@ class UserWriter:
     def record_version(self, digest: str, lines: Sequence[User], *, is_own: bool) -> None:
         """Make a file the current version. ``is_own`` says that this node's copy is equal to it."""
         holders = [self._service.node.identity.member_id] if is_own else []
+        self._update_history(lambda old: old.with_version(digest, lines, holders))
 
-        def change(old: bytes) -> bytes | None:
-            new = FileHistory.decode(old).with_version(digest, lines, holders).encode()
-            return None if new == old else new
+    def record_own_edit(self, lines: Sequence[User]) -> None:
+        """Tell the other nodes what this node's copy of the ACL file has, if it was edited."""
+        member_id = self._service.node.identity.member_id
+        self._update_history(lambda old: old.with_edit(digest_users(lines), member_id))
 
-        if change(self._service.store.system_value(ACL_FILE_HISTORY) or b""):
-            self._update_key(ACL_FILE_HISTORY, change)
+    def _update_history(self, change: Callable[[FileHistory], FileHistory]) -> None:
+        def change_text(text: bytes) -> bytes | None:
+            new = change(old := FileHistory.decode(text))
+            return None if new == old else new.encode()
+
+        if change_text(self._service.store.system_value(ACL_FILE_HISTORY) or b""):
+            self._update_key(ACL_FILE_HISTORY, change_text)
 
     def record_own_version(self, lines: Sequence[User]) -> None:
         """Make this node's copy of the ACL file the current version, as its lines are in effect."""

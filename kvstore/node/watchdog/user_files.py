@@ -46,6 +46,7 @@ from kvstore.node.access.acl_file import (
     is_default_without_password,
     read_user_lines,
 )
+from kvstore.node.access.file_history import FileHistory
 from kvstore.node.access.file_users import HELD, LineChange, line_changes, recorded_names
 from kvstore.node.access.users import User
 from kvstore.node.service.service import Service
@@ -216,7 +217,9 @@ class UserFiles:
                 self._write(FILE_USER, each.name, _text(each.line))
             elif not each.is_harmless:
                 unapplied.append(each)
-        self._record_if_in_effect(lines)
+        # If the file has changed again, an edit from before the start is no longer wanted.
+        self._has_applied_edits |= digest_users(lines) != digest_users(self._lines)
+        self._record_copy(lines)
         access.locked_names &= {each.name for each in unapplied if each.locks}
         if access.early_lines:
             self._drop_early_lines(unapplied)
@@ -272,27 +275,40 @@ class UserFiles:
         """
         if self._has_applied_edits:
             return
+        self._record_copy(self._lines)
         if self._is_edited() and not self._applies:
-            history, changes = self._writer.read_history(), self._changes(self._lines)
-            lines = [each.line for each in changes if each.line and not each.is_held]
-            lines = [
-                each for each in lines if not history.is_revival(each, self._writer.find(each.name))
-            ]
-            removals = {
-                each.name: each.record.passwords
-                for each in changes
-                if each.record and not each.line
-            }
-            if self._writer.leaves_administrator(lines, removals):
-                for name in self._writer.apply_lines(lines, removals):
-                    shown = printable(encode_arg(name))
-                    log.warning("user changed user=%s: its line was edited or removed", shown)
-        self._record_if_in_effect(self._lines)
+            history, digest = self._writer.read_history(), digest_users(self._lines)
+            is_agreed = history.is_agreed(digest, self._service.node.membership.voters)
+            if is_agreed or not history.is_old_version(digest):
+                self._apply_edited_lines(history, only_deletes=not is_agreed)
+            self._record_copy(self._lines)
+            if not is_agreed:
+                return  # The rest is applied when the edit has reached the other nodes.
         self._has_applied_edits = True
 
-    def _record_if_in_effect(self, lines: Sequence[User]) -> None:
-        """Record this node's ACL file as the current version, if none of its lines has changed."""
-        if self._settings.acl_file is not None and lines and not self._changes(lines):
+    def _apply_edited_lines(self, history: FileHistory, *, only_deletes: bool) -> None:
+        """Apply the changed lines, except for revivals, unless no administrator would be left."""
+        changes = self._changes(self._lines)
+        lines = [
+            each.line
+            for each in changes
+            if each.line and not (each.is_held or history.is_revival(each.line, each.stored))
+        ]
+        removed = (each.record for each in changes if not each.line)
+        removals = {each.name: each.passwords for each in removed if each}
+        due = [] if only_deletes else lines
+        if all(self._writer.leaves_administrator(each, removals) for each in (lines, due)):
+            for name in self._writer.apply_lines(due, removals):
+                shown = printable(encode_arg(name))
+                log.warning("user changed user=%s: its line was edited or removed", shown)
+
+    def _record_copy(self, lines: Sequence[User]) -> None:
+        """Record this node's ACL file as the current version, or as an edit of it."""
+        if self._settings.acl_file is None or not lines:
+            return
+        if self._changes(lines):
+            self._writer.record_own_edit(lines)
+        else:
             self._writer.record_own_version(lines)
 
     def _report_open_users(self) -> str:

@@ -43,6 +43,9 @@ PEER_AUTH_REQUIRED: Final = b"proofs needed"
 # each node (``kvstore/node/access/protections.py``). A restore reads them in the backup.
 HAS_NODE_PASSWORD: Final = b"has node password"
 NEEDS_CERTIFICATE: Final = b"needs client certificate"
+# This is set while the cluster requires the stored password of the user ``default``, so that
+# ``--access-optional`` does not suspend it.
+NEEDS_LOGIN: Final = b"needs login"
 # All function libraries (``kvstore/store/state/function_libraries.py``).
 LIBRARIES: Final = b"libraries"
 # The prefix of a loaded script, followed by its SHA-1 (``kvstore/node/scripts/script_cache.py``).

@@ -3194,7 +3194,7 @@ MUTANTS: Final = (
         "restore-drops-the-password",
         "a restore of a closed cluster is open",
         "kvstore/node/access/open_clusters.py",
-        "        if had := [each.noun for each in Protection if read(each.key)]:",
+        "        if had := [each.noun for each in _OF_SETTINGS if read(each.key)]:",
         "        if had := []:",
         "tests/kvstore/node/access/test_open_clusters.py::test_backup_whose_default_user_has_a_password_needs_no_other",
     ),
@@ -3211,7 +3211,7 @@ MUTANTS: Final = (
         "a primary without the password drops it for all nodes",
         "kvstore/node/watchdog/protection_checks.py",
         "not (enforcing or any(map(self._is_awaited, silent)))",
-        "not self._own_keys",
+        "not self._list_own_keys()",
         "tests/kvstore/node/access/test_protections.py::test_nodes_that_lost_the_flag_stay_closed_while_one_has_it_or_is_down",
     ),
     Mutant(

@@ -86,10 +86,14 @@ def test_restart_of_all_nodes_applies_an_edit(cluster: Cluster, how: str) -> Non
 @pytest.mark.parametrize("how", ["restart", "load", "import"])
 @simulated
 def test_copy_that_has_missed_an_edit_changes_no_user(cluster: Cluster, how: str) -> None:
-    edited, stale, _ = cluster.nodes
+    edited, stale, third = cluster.nodes
     write_users([edited], EDITED)
     if how == "restart":
         edited.restart()
+        assert find_logins(edited) == {"ann": "old"}  # One copy can only delete.
+        assert "has missed a change" in stale.call("ACL", "LOAD")
+        write_users([third], EDITED)
+        time.sleep(CHECK_S)
     elif how == "load":
         assert edited.call("ACL", "LOAD") == "OK"
     else:
@@ -112,8 +116,9 @@ def test_copy_that_was_replaced_by_an_old_one_brings_no_user_back(cluster: Clust
     node = cluster.nodes[0]
     write_users(cluster.nodes, {"ann": "old"})
     assert node.call("ACL", "LOAD") == "OK"
+    time.sleep(CHECK_S)
 
-    write_users([node], FIRST)
+    write_users(cluster.nodes, FIRST)
     node.restart()
     assert list_problems(node) == ["ACL_FILE"]
     assert find_logins(node) == {"ann": "old"}
@@ -123,16 +128,19 @@ def test_copy_that_was_replaced_by_an_old_one_brings_no_user_back(cluster: Clust
 
 
 @simulated
-def test_edit_that_restores_an_earlier_version_still_removes_a_user(cluster: Cluster) -> None:
-    first, second, _ = cluster.nodes
+def test_edit_that_restores_an_earlier_version_needs_most_nodes(cluster: Cluster) -> None:
+    first, second, third = cluster.nodes
     write_users(cluster.nodes, FIRST | {"eve": "added"})
     assert first.call("ACL", "LOAD") == "OK"
     time.sleep(CHECK_S)
 
-    write_users(cluster.nodes, FIRST)
+    write_users([second], FIRST)
     second.restart()
+    time.sleep(CHECK_S)
+    assert "eve" in find_logins(second)  # That may have been an old image of one machine.
 
-    assert find_logins(second) == FIRST
+    write_users([third], FIRST)
+    eventually(lambda: find_logins(second) == FIRST, "the edit has reached most nodes")
 
 
 @pytest.mark.parametrize(

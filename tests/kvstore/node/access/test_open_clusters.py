@@ -181,6 +181,7 @@ def test_other_spellings_of_an_expiry_are_understood(tmp_path: Path, form: str) 
     [
         *("old\nexpires={}", "old\n  expires {}", "old\n{}", "expires={} old", "old,expires={}"),
         *("old exipres={}", "old expiry={}", "old expires_at={}", "old until {}", "old {}"),
+        *("old expires Jan 31", "old expires in 7d", "old expires-{}", "old,{}"),
         *("old (expires {})", "old # expires={}", "old expires={} # leaked", "old ttl=3600"),
         *("old expires=tomorrow", "old expires 31.01.2099", "old expires=", "old # until Monday"),
     ],

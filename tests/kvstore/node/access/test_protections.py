@@ -142,6 +142,44 @@ def test_access_optional_on_one_node_opens_nothing(cluster: Cluster) -> None:
 
 
 @simulated
+def test_access_optional_on_one_node_does_not_suspend_a_stored_password() -> None:
+    cluster = Cluster.found()
+    node = cluster.nodes[0]
+    assert ask(node, "", "ACL SETUSER default >stored") == OK
+    time.sleep(SETTLE_S)
+
+    restart(node, OPTIONAL)
+
+    assert "Authentication required" in str(ask(node, ""))
+
+
+@simulated
+def test_node_that_is_alone_after_a_crash_knows_of_a_new_password() -> None:
+    cluster = Cluster.found()
+    for node in cluster.nodes:
+        node.write_file("password", "s3cret\n")
+    for node in cluster.nodes[:2]:
+        restart(node, PASSWORD)
+    eventually(lambda: is_closed(cluster.nodes[2]), "the password is required")
+    time.sleep(1)
+    for node in cluster.nodes:
+        node.kill()
+
+    restart(cluster.nodes[2])
+
+    assert is_closed(cluster.nodes[2])
+
+
+@simulated
+def test_closed_node_does_not_stay_the_primary(cluster: Cluster) -> None:
+    closed, other, _ = cluster.nodes
+    restart(closed)
+    other.call("FAILOVER", "TO", closed.name)
+
+    eventually(lambda: other.status()["primary"]["node_id"] != closed.name, "it has handed over")
+
+
+@simulated
 def test_password_on_one_node_does_not_close_an_open_cluster() -> None:
     cluster = Cluster.found()
     (node := cluster.nodes[0]).write_file("password", "s3cret\n")
@@ -184,7 +222,7 @@ def test_node_without_the_password_serves_if_the_user_default_has_its_own(cluste
     assert "Authentication required" in str(ask(node, ""))
 
 
-@pytest.mark.parametrize("rules", ["resetpass >new", "nopass", "resetpass"])
+@pytest.mark.parametrize("rules", ["resetpass >new", "nopass", "reset on >new +@all"])
 @simulated
 def test_command_that_cannot_revoke_the_nodes_password_says_so(
     cluster: Cluster, rules: str
