@@ -69,6 +69,8 @@ from kvstore.node.daemon.last_flags import write_last_flags
 from kvstore.node.daemon.role_log import RoleLog
 from kvstore.node.execution.executor import answer_admin_request
 from kvstore.node.http.server import HttpServer
+from kvstore.node.in_place_of_redis import disposable_store
+from kvstore.node.in_place_of_redis.left_behind import warn_of_changes_left_behind
 from kvstore.node.in_place_of_redis.redis_data import (
     RedisDataError,
     check_redis_files,
@@ -156,7 +158,7 @@ STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 OTHER_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 PAUSE_S: Final = 0.5
 CATCH_UP_POLL_S: Final = 0.02
-CATCH_UP_AT_STOP_S: Final = 5.0
+CATCH_UP_WAIT_S: Final = 5.0
 SINGLE_NODE_GRACE_S: Final = 2.0
 # How long to wait for another process to exit and release our port or data directory.
 IN_USE_TIMEOUT_S: Final = 10.0
@@ -422,8 +424,12 @@ class Server:
         if self._settings.in_memory:
             check_memory_dir_is_ours(self._settings.data_dir.parent)
             _remove_stale_memory_dir(self._settings.data_dir)
+        disposable_store.delete_if_disposable(self._settings)
         make_data_private(self._settings)
-        return self._open_log()
+        disk = self._open_log()
+        if not disposable_store.keeps_nothing(self._settings):
+            disposable_store.keep_store(self._settings.data_dir)
+        return disk
 
     def _open_log(self) -> ReplicationLog:
         settings = self._settings
@@ -542,6 +548,7 @@ class Server:
             if not self._abandon_snapshot():
                 self._close()
             return self._exit_status
+        self._stop_keeping_data()
         if self._http is not None:
             self._http.service = self._service
         self._clients.serve(self._service, self._crash)
@@ -597,6 +604,17 @@ class Server:
             listener.close()
         return True
 
+    def _stop_keeping_data(self) -> None:
+        """Make an existing store disposable, if this node was told to keep nothing."""
+        settings, service = self._settings, self._service
+        is_due = disposable_store.keeps_nothing(settings) and service.is_only_member
+        if is_due and not disposable_store.is_disposable(settings):
+            deadline = RealDeadline(CATCH_UP_WAIT_S)
+            while not service.has_caught_up and deadline.left_s:
+                time.sleep(CATCH_UP_POLL_S)
+            if service.has_caught_up:
+                service.rdb_saver.make_store_disposable(self._node.identity)
+
     def _run_health_checks(self) -> None:
         try:
             self._health_checks.run()
@@ -634,14 +652,18 @@ class Server:
         service.feeds.drain()
         if not (self._exit_status or self._settings.in_memory):
             service.rdb_saver.save_at_shutdown(self._explain_missing_writes)
+        if service.rdb_saver.handover.is_due:
+            warn_of_changes_left_behind(service)
         self._close()
+        with suppress(OSError):  # The next start tries again.
+            disposable_store.delete_if_disposable(self._settings)
 
     def _explain_missing_writes(self) -> str:
         """Return why a dump of this stopping node may lack writes, or "" if it will have all."""
         if len(self._node.membership.members) > 1:
             return "the cluster has other nodes, which may take more writes"
         # A node that is stopped right after its start may still be applying its log.
-        deadline = RealDeadline(CATCH_UP_AT_STOP_S)
+        deadline = RealDeadline(CATCH_UP_WAIT_S)
         while not self._service.has_caught_up:
             if not (deadline.left_s and self._service.rdb_saver.handover.is_due):
                 return "the node has not applied its whole log yet"

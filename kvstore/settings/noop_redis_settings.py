@@ -182,6 +182,7 @@ cluster-slot-migration-handoff-max-lag-bytes cluster-slot-migration-write-pause-
 cluster-slot-migration-log-max-len slot-migration-max-failover-repl-bytes
 commandlog-request-larger-than commandlog-large-request-max-len commandlog-reply-larger-than
 commandlog-large-reply-max-len
+backupdirname backup-sealed-ttl off-cpu-tracking repl-compression repl-throttling-enabled
 """
 
 # The directives that this server can't honor. Each maps to (pattern, explanation). A value that

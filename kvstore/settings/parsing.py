@@ -21,7 +21,7 @@ import shlex
 import socket
 import sys
 import tomllib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from ipaddress import ip_address
@@ -32,6 +32,7 @@ from typing import Any, Final, NoReturn
 from kvstore.settings import bitnami, container, redis_conf
 from kvstore.settings.address import PORT_MAX, Address
 from kvstore.settings.config import (
+    BY_REDIS_NAME,
     EVERY_INTERFACE,
     GROUPS,
     LOCAL_PORTS,
@@ -49,7 +50,7 @@ from kvstore.settings.config import (
 )
 from kvstore.settings.redis_conf import Directive
 from kvstore.settings.redis_data_files import RedisDataFiles, saves_in_data_dir
-from kvstore.settings.redis_directives import is_directive, is_redis_conf, translate
+from kvstore.settings.redis_directives import Translation, is_directive, is_redis_conf, translate
 from kvstore.settings.rows import Setting
 from kvstore.settings.validation import check_setting_conflicts, is_local_address
 from kvstore.settings.value_types import COMMAND
@@ -306,6 +307,8 @@ def _from_redis(
     """Build the settings from Redis' directives. Their relative paths start at ``directory``."""
     translation = translate(redis_conf.resolve(directives, directory), directory)
     typed = {name: raw for name, raw in translation.settings.items() if raw.origin.startswith("--")}
+    if {"data-dir", "in-memory"} & {*variables, *flags}:
+        _leave_files_to_redis(translation, typed)
     given = {"host": RawValue("*", "bind"), **image, **translation.settings}
     given |= {**variables, **typed, **flags}
     if is_single_node := not _OF_A_CLUSTER & {*given}:
@@ -334,6 +337,18 @@ def _from_redis(
     files = RedisDataFiles(redis_dir, save_dir, settings.data_dir, **translation.data_files)
     options = replace(translation.options(files), is_given=True, is_single_node=is_single_node)
     return replace(settings, data_dir=files.choose_store(may_be_shared=not is_exact), redis=options)
+
+
+def _leave_files_to_redis(translation: Translation, typed: Container[str]) -> None:
+    """Drop the ``pidfile`` and ``logfile`` of a redis.conf, whose Redis may still use them."""
+    for name in "pidfile", "logfile":
+        key = BY_REDIS_NAME[name].name
+        if key in translation.settings and key not in typed:
+            del translation.settings[key]
+            advice = (
+                f"this node has a directory of its own. If it may write there, add --{name} PATH"
+            )
+            translation.warn(translation.last[name], advice)
 
 
 def _as_single_node(given: Mapping[str, RawValue]) -> dict[str, RawValue]:

@@ -10,6 +10,10 @@ Rule 2: as in Redis, the last of repeated directives wins, except for those that
 ``save``.
 
 Rule 3: no error shows a password.
+
+Rule 4: each release of Redis adds directives, so an unknown one in a file gets only a warning. It is
+refused if it may matter: if it resembles a setting that has an effect here, or has a word about
+access or data.
 """
 
 import difflib
@@ -25,6 +29,7 @@ from kvstore.settings.address import LOOPBACK_HOST
 from kvstore.settings.config import (
     BY_REDIS_NAME,
     REQUEST_BYTES_RANGE,
+    SETTINGS,
     ConfigError,
     Mistake,
     RawValue,
@@ -49,6 +54,13 @@ _WITH_MANY_VALUES: Final = {
     *("latency-tracking-info-percentiles", "shutdown-on-sigint", "shutdown-on-sigterm"),
     *("ignore-warnings", "replicaof", "loadmodule", "rename-command", "sentinel"),
 }
+_DIRECTIVE_NAME: Final = re.compile(r"[a-z][a-z0-9_.-]+")
+# The parts of names that concern who may connect, or whether data is kept.
+_WORDS_THAT_MATTER: Final = re.compile(
+    r"pass|auth|secret|protect|encrypt|cert|cipher|tls|ssl|rename|persist"
+    r"|(?<![a-z])(acl|users?|bind|listen|port|allow|deny|join|dir)(?![a-z])"
+)
+_TYPO_RATIO_MIN: Final = 0.8
 _ADDING_UP: Final = ("user", "save", "client-output-buffer-limit", "rename-command")
 
 
@@ -105,10 +117,14 @@ def translate(directives: Sequence[Directive], directory: Path) -> Translation:
 
     Any ``include`` must already have been expanded, by ``redis_conf.resolve``.
     """
+    unknown = [*filter(_may_be_ignored, directives)]
+    directives = [each for each in directives if each not in unknown]
     if errors := [*filter(None, map(_form_error, directives))]:
         raise ConfigError("\n".join(errors[:ERRORS_SHOWN_MAX]))
     last = {each.name: each for each in directives}
     result = Translation(last, Path(last["dir"].values[0]) if "dir" in last else directory)
+    for each in unknown:
+        result.warn(each, "this node does not know it. If Redis has it, it can stay")
     for each in directives:
         if each is last[each.name] or each.name in _ADDING_UP:
             try:
@@ -130,6 +146,26 @@ def is_redis_conf(path: Path) -> bool:
     return is_directive(next((name for name in leading_directives(path) if name != "user"), ""))
 
 
+def _may_be_ignored(directive: Directive) -> bool:
+    """Whether this is an unknown directive that a newer Redis may have (rule 4)."""
+    name = directive.name
+    is_in_file = not directive.origin.endswith(f"--{name}")
+    if name in _HANDLERS or not (
+        is_in_file and directive.values and _DIRECTIVE_NAME.fullmatch(name)
+    ):
+        return False
+    effective = [each for each, handler in _HANDLERS.items() if handler is not _not_needed]
+    effective += ("include", *(setting.name for setting in SETTINGS))
+    return not (_WORDS_THAT_MATTER.search(name) or _find_similar(name, effective))
+
+
+def _find_similar(name: str, known: Sequence[str]) -> str:
+    """Return the known name of which ``name`` may be a typo, or ""."""
+    # One wrong or swapped letter is a large part of a short name.
+    ratio_min = _TYPO_RATIO_MIN if len(name) > 4 else 0.65
+    return next(iter(difflib.get_close_matches(name, known, n=1, cutoff=ratio_min)), "")
+
+
 def _form_error(directive: Directive) -> str:
     """Return an error message if the directive is unknown or has the wrong number of values.
 
@@ -141,8 +177,12 @@ def _form_error(directive: Directive) -> str:
         # with unusual characters, may be a password.
         shown = f" {name!r}" if values and re.fullmatch(r"[a-z_-]+", name) else ""
         first = re.split(r"[=:\s]", name)[0]
-        near = difflib.get_close_matches(first, (*_HANDLERS, "include"), n=1, cutoff=0.8)
-        hint = f"; did you mean {near[0]!r}?" if near else ". Remove it"
+        near = _find_similar(first, (*_HANDLERS, "include"))
+        hint = (
+            f"; did you mean {near!r}?"
+            if near
+            else ". It may concern safety, so it is not ignored: remove it"
+        )
         if is_directive(first):
             hint = f": type a plain space after {first}"
         return f"{directive.origin}: unknown directive{shown}{hint}"
@@ -302,14 +342,6 @@ def _save(result: Translation, directive: Directive) -> None:
     _or_warning(_setting)(result, Directive("save", (text,), directive.origin))
     if not text:
         result.settings.pop("save", None)
-        if directive is result.last["save"] and result.value("appendonly", "no").lower() == "no":
-            result.warnings.append(
-                str(
-                    directive.error(
-                        "this ends only the regular dumps: the node keeps its keys on disk, and has them after a restart. To start empty each time, put its data directory on a tmpfs"
-                    )
-                )
-            )
 
 
 def _daemonize(result: Translation, directive: Directive) -> None:
@@ -427,7 +459,7 @@ TABLE: Final = (
         },
     ),
     Row(
-        "renews the dump, as in Redis. Without this line, only a node that has loaded Redis' files has Redis' default save points",
+        'renews the dump, by default only if Redis\' files were loaded. With `""` and `appendonly no`, a lone node forgets its writes at a restart',
         {"save": _save},
     ),
     Row(

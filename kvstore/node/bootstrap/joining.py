@@ -47,6 +47,7 @@ from kvstore.node.bootstrap.bootstrap_answers import (
     UnjoinedNode,
 )
 from kvstore.node.bootstrap.unjoined_listener import UnjoinedNodeListener
+from kvstore.node.in_place_of_redis import disposable_store
 from kvstore.node.persistence.load_progress import own_load_step, report_load_progress
 from kvstore.node.persistence.snapshots import check_backup_is_complete
 from kvstore.node.persistence.state_db import StateDb
@@ -296,7 +297,11 @@ def enter_cluster(
             if load or not has_log:
                 first = _first_payloads(settings, users)
                 bootstrap_cluster(disk, me._replace(voter=True), first)
-            cluster_id = new_id()
+            cluster_id = disposable_store.find_last_cluster_id(settings) or new_id()
+            if disposable_store.keeps_nothing(settings):
+                disposable_store.mark_disposable(
+                    settings, Identity(cluster_id, me.member_id, me.node_id)
+                )
             log.info("bootstrapped cluster=%s", cluster_id)
             if warning := unused_data_dirs.data_dir_naming_warning(settings):
                 log.warning("%s", warning)

@@ -171,7 +171,7 @@ class UnjoinedNodeListener:
             if protocol == "lines":
                 return encode_line(fields)
             return encode_reply(json.dumps(fields).encode())
-        if self.is_loading:
+        if self.is_loading or self.settings.redis.is_single_node:
             return self._encoded_error(_LoadingError(self.waits_for), protocol, {})
         state = "does not serve yet" if self.has_log else "has not joined a cluster yet"
         text = f"{self.me.node_id} {state}: {self.waits_for}"

@@ -6,8 +6,9 @@ Rule 2: only a clean stop removes the mark, after the last dump is on disk. With
 a copy of that dump becomes the AOF. Replacing the manifest is the last step, and is atomic. So a
 kill or an error at any earlier moment leaves the mark.
 Rule 3: files that the node has not written are moved aside, and never deleted.
-Rule 4: a node that saves into a data directory of its own only sets the mark, and never removes it.
-Redis' files may belong to a Redis that is still running.
+Rule 4: a node that saves into a data directory of its own changes nothing in Redis' directory. It may
+be a trial beside a Redis that is still running.
+Rule 5: a node that keeps nothing sets no mark, because a Redis would forget those writes too.
 
 ``rdb_saves.py`` calls this. The reasons are in docs/adr/0060.
 """
@@ -24,6 +25,7 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import Final
 
+from kvstore.node.in_place_of_redis.disposable_store import is_disposable
 from kvstore.node.in_place_of_redis.known_files import KnownFiles, Origin
 from kvstore.node.in_place_of_redis.layout import FoundFiles, find_files
 from kvstore.node.in_place_of_redis.redis_data import RedisDataError, has_loaded_redis_data
@@ -59,6 +61,7 @@ class Handover:
         self._is_in_place = (
             not settings.in_memory
             and not self._saves_apart
+            and not is_disposable(settings)
             and (settings.redis.is_single_node or has_loaded_redis_data(settings))
         )
         # Whether a Redis would look for data here, so that the node's stop must provide it.
@@ -84,8 +87,6 @@ class Handover:
             # A node must be able to start on a full disk, and ``retry_mark`` follows.
             if error.errno in RECOVERABLE_DISK_ERRORS and error.errno != errno.EROFS:
                 log.warning("%s can't be written yet: %s", self._manifest, error)
-            elif self._saves_apart:  # Redis' directory may be a read-only copy.
-                log.warning("a Redis in %s would lack this node's writes: %s", files.dir, error)
             elif has_files:
                 raise RedisDataError(
                     f"{self._manifest} can't be written ({error.strerror}), so a Redis could later "
@@ -111,7 +112,7 @@ class Handover:
         return False
 
     def _mark(self) -> None:
-        if not self.is_due or (self._is_marked and self._manifest.exists()):
+        if not (self.is_due and self._is_in_place) or (self._is_marked and self._manifest.exists()):
             return
         files = self._files
         with self._locked():
@@ -122,9 +123,8 @@ class Handover:
                 self._set_access(self._manifest.parent, _DIRECTORY_MODE)
                 sync_directory(files.dir)
             if not self._has_mark():
-                mark = stale_mark(files.dbfilename, files.save_dir if self._saves_apart else None)
-                self._replace(self._manifest, mark + self._read_manifest())
-            if self._is_in_place and files.appendonly and (single := find_files(files).single_aof):
+                self._replace(self._manifest, stale_mark(files.dbfilename) + self._read_manifest())
+            if files.appendonly and (single := find_files(files).single_aof):
                 self._keep_single_aof(single)
         self._is_marked = True
 
@@ -148,8 +148,10 @@ class Handover:
         Raises OSError or RedisDataError, and the mark then stays.
         """
         if self._saves_apart:
-            log.info(
-                "to go back to Redis, start it from %s: see %s",
+            log.warning(
+                "the files in %s lack this node's writes. To go back with them, start Redis from %s: "
+                "see %s",
+                self._files.dir,
                 self._files.saved_dump,
                 manual_links.BACK_IN_PLACE,
             )
@@ -166,6 +168,12 @@ class Handover:
                 with suppress(OSError):  # The directory stays if it holds other files.
                     self._manifest.parent.rmdir()
             self._is_finished = True
+
+    def finish_for_good(self) -> None:
+        """Like ``finish``, for a running node that keeps nothing from now on."""
+        if self.is_due:
+            self.finish()
+        self.is_due = self._is_in_place = False
 
     def _must_renew_aof(self) -> bool:
         """Whether this node has outdated an AOF, although it runs with ``appendonly no``.

@@ -26,6 +26,7 @@ from typing import Final
 
 from kvstore.errors import BadRequestError
 from kvstore.node.feeds.psync.full_sync import FullSyncError, temporary_rdb
+from kvstore.node.in_place_of_redis.disposable_store import keep_store, mark_disposable
 from kvstore.node.in_place_of_redis.handover import Handover
 from kvstore.node.in_place_of_redis.known_files import KnownFile, KnownFiles, Origin
 from kvstore.node.in_place_of_redis.redis_data import RedisDataError, dump_dialect
@@ -37,6 +38,7 @@ from kvstore.store.data.rdb.rdb_file_reader import is_aborted_copy
 from kvstore.system.file_owner import copy_owner
 from kvstore.text import manual_links
 from raft.core.errors import StateError
+from raft.core.membership import Identity
 from raft.storage.disk import sync, sync_directory
 from raft.storage.large_files import freed_in_steps
 
@@ -63,7 +65,7 @@ class RdbSaver:
         self._machine = machine
         self._open_snapshot = open_snapshot
         self._path = settings.redis_files.saved_dump
-        self._data_dir = settings.data_dir
+        self._settings, self._data_dir = settings, settings.data_dir
         self.dialect = dump_dialect(settings)
         self.handover = Handover(settings)
         # Guards _began_s, so that only one save runs at a time. Notified when one has ended.
@@ -166,6 +168,27 @@ class RdbSaver:
             manual_links.BACK_IN_PLACE,
         )
 
+    def make_store_disposable(self, identity: Identity) -> None:
+        """Move the keys of an existing store into the dump, so that the store may be deleted.
+
+        The node must have applied its log. If anything fails, the store is kept as before.
+        """
+        files = self._settings.redis_files
+        try:
+            if files.save_dir != files.dir:
+                raise RedisDataError("no start would load its dump")
+            self.save()
+            self.handover.finish_for_good()
+            mark_disposable(self._settings, identity)
+        except (BadRequestError, RedisDataError, OSError) as error:
+            log.warning('despite `save ""`, this node keeps the store that it has: %s', error)
+        else:
+            log.warning(
+                "this node keeps nothing from now on. Its present keys are in %s, which each start "
+                "loads. To start empty, delete that file",
+                self._path,
+            )
+
     def _save_last_dump(self) -> None:
         # Write this dump at normal priority, because a service manager waits only seconds for the
         # exit.
@@ -224,6 +247,9 @@ class RdbSaver:
             self.took_s = self.current_save_duration_s
             self.count += 1
             self.last_error = ""
+            if self._path.parent != self._settings.redis_files.dir:
+                # No start loads a dump from here, so the store itself has to keep the saved keys.
+                keep_store(self._data_dir)
             log.info("saved path=%s took=%d", self._path, self.took_s)
         except (OSError, StateError, FullSyncError) as error:
             self.last_error = str(error)

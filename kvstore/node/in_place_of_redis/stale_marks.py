@@ -8,7 +8,6 @@ and its text tells the operator what to do. Nodes that share a directory each ha
 """
 
 import json
-from pathlib import Path
 from typing import Final
 
 from kvstore.protocol.resp import encode_request
@@ -21,19 +20,8 @@ REDIS_6_STUB: Final = encode_request(
 )
 
 
-def stale_mark(dbfilename: str, save_dir: Path | None = None) -> bytes:
-    """Return the line with which the node that owns ``dbfilename`` marks a manifest.
-
-    Pass ``save_dir`` if the node does not save into Redis' directory.
-    """
-    if save_dir is not None:
-        # Redis can't print a line of more than 1,024 bytes.
-        return _beginning(dbfilename) + (
-            b" and the append-only files. To go back to Redis, stop KV Store with SIGTERM, and "
-            b"start Redis with appendonly no in a new directory, on a copy of the dump in %b. To "
-            b"start Redis here without KV Store's writes, delete this line, or this file if it has "
-            b"no other line.\n" % json.dumps(str(save_dir.resolve()))[-400:].encode()
-        )
+def stale_mark(dbfilename: str) -> bytes:
+    """Return the line with which the node that owns ``dbfilename`` marks a manifest."""
     return _beginning(dbfilename) + (
         b" and the append-only files. To go back to Redis, start KV Store here again, stop it with "
         b"SIGTERM, and let it finish (docker stop -t 600). If this line is still here then, KV "

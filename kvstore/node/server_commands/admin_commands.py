@@ -31,6 +31,7 @@ from kvstore.health.long_steps import Step, StepProgress, share_done
 from kvstore.health.problems import Problem, to_json
 from kvstore.node.backups.backup_state import BackupState
 from kvstore.node.client_state.client import Client
+from kvstore.node.in_place_of_redis.disposable_store import keep_store
 from kvstore.node.persistence.snapshots import SnapshotReader
 from kvstore.node.persistence.state_machine import StoreMachine
 from kvstore.node.persistence.state_schema import StateDbError
@@ -279,6 +280,8 @@ def _run_on_primary(change: Callable[[], Reply]) -> Reply:
 
 @handles("MEMBER")
 def member(client: Client, argv: Argv) -> Reply:
+    if argv[1].upper() in (b"ADD", b"JOIN"):
+        keep_store(client.service.settings.data_dir)  # A node with peers must not forget its log.
     return _run_on_primary(lambda: change_members(client.service.node, argv))
 
 

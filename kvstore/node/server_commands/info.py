@@ -514,7 +514,8 @@ def _keyspace_section(service: Service) -> Section:
     now_ms = service.node.cluster_clock.now_ms()
     return {
         f"db{keys.number}": (
-            f"keys={len(keys)},expires={keys.expiring_count},avg_ttl={keys.mean_ttl_ms(now_ms)}"
+            f"keys={len(keys)},expires={keys.expiring_count},avg_ttl={keys.mean_ttl_ms(now_ms)},"
+            f"subexpiry={keys.expiring_hashes_count}"
         )
         for keys in service.store.databases
         if len(keys)

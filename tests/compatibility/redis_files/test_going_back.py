@@ -152,19 +152,39 @@ def test_redis_gets_the_expiry_of_hash_fields_or_refuses_the_dump(
 @pytest.mark.cluster
 @pytest.mark.parametrize("config", ["aof", pytest.param("dump", marks=EXHAUSTIVE)])
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_redis_refuses_files_that_a_node_with_its_own_data_directory_has_loaded(
+def test_node_with_its_own_data_directory_changes_no_file_of_redis(
     program: str, config: str, tmp_path: Path
 ) -> None:
-    directives, data_dir = CONFIGS[config], tmp_path / "kvd"
-    with redis_in(program, tmp_path, *directives) as client:
+    def read_files() -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in theirs.rglob("*") if path.is_file()}
+
+    directives, theirs, data_dir = CONFIGS[config], tmp_path / "redis", tmp_path / "kvd"
+    theirs.mkdir()
+    with redis_in(program, theirs, *directives) as client:
         client.set("a", 1)
-    with started(tmp_path, *directives, flags=("--data-dir", str(data_dir))) as node:
+    (theirs / "redis.pid").write_text("1\n")
+    before, more = read_files(), (f"dir {theirs}", "pidfile redis.pid", "logfile redis.log")
+    with started(tmp_path, *directives, *more, flags=("--data-dir", str(data_dir))) as node:
         client_of(node).incr("a")
         stop(node)
 
-    assert f'the dump in "{data_dir}"' in refusal_of(program, tmp_path, *directives)
+    assert read_files() == before
     with redis_in(program, data_dir) as client:
         assert client.get("a") == b"2"
+
+
+@pytest.mark.cluster
+def test_stop_names_the_users_and_settings_that_redis_would_lack(tmp_path: Path) -> None:
+    users = (f"user {name} on >a ~* +@all" for name in ("same", "changed", "deleted"))
+    with started(tmp_path, "user default on nopass ~* &* +@all", *users) as node:
+        client = client_of(node)
+        for command in ("SETUSER changed >b", "SETUSER added on", "DELUSER deleted"):
+            client.execute_command("ACL", *command.split())
+        client.config_set("maxmemory-policy", "volatile-lru")
+        stop(node)
+
+    assert "passwords: added, changed, deleted." in node.output
+    assert 'maxmemory-policy "volatile-lru"' in node.output
 
 
 @pytest.mark.cluster

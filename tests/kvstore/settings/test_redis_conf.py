@@ -110,7 +110,7 @@ def test_redis_conf_directives_that_a_node_can_do_without_accept_any_value(value
         ("daemonize yes", "add --daemonize yes"),
         ("supervised upstart", "only systemd"),
         ("syslog-facility mail", "local7"),
-        ('save ""', "has them after a restart"),
+        ("tiered-storage-ratio 3 4", "does not know it"),
     ],
 )
 def test_ineffective_redis_conf_directive_gets_a_warning_with_its_line_and_a_fix(line, cure):
@@ -141,7 +141,7 @@ def test_port_0_is_rejected_for_a_cluster_member():
 
 
 def test_all_unknown_redis_conf_directives_are_reported_at_once():
-    message = refusal("one-thing 1\nport 1\nanother-thing 2")
+    message = refusal("one-pass 1\nport 1\nanother-pass 2")
 
     assert ["line 1" in message, "line 2" in message, "line 3" in message] == [True, False, True]
 
@@ -265,6 +265,9 @@ def test_redis_conf_user_directives_define_the_initial_acl_users():
         ("requirepass=s3cret", "plain space after requirepass"),
         ("requirepas s3cret", "did you mean 'requirepass'"),
         ("s3cret", "unknown directive"),
+        *((f"{name} s3cret", "did you mean") for name in ("bnid", "prot", "dri", "maxmemroy")),
+        *((f"{name} s3cret", "unknown directive") for name in ("password", "acl-dir", "data-dir")),
+        ("require-client-auth yes", "may concern safety"),
         ("user a on s3cret", "not an ACL rule"),
         ("include missing.conf", "can't read"),
         ("include redis.conf", "include each other"),

@@ -300,12 +300,21 @@ def set_(keys: Keyspace, key: bytes, value: bytes, options: SetOptions) -> Reply
 
 def _put(keys: Keyspace, key: bytes, value: bytes, options: SetOptions) -> None:
     """Store SET's value and expiry. The caller has already looked the key up with ``get``."""
-    if options.expiry is not None:
-        keys.put(key, value, keys.resolve_expiry(options.expiry))
-        if keys.context.events is not None:
-            keys.notify("expire", key)
-    else:
+    if options.expiry is None:
         keys.put(key, value, keys.expiry_of(key) if options.keep_ttl else None)
+        return
+    expires_at = keys.resolve_expiry(options.expiry)
+    if keys.context.events is None:
+        keys.put(key, value, expires_at)
+    elif keys.context.has_passed(expires_at):
+        # Redis 7.4 stores the key, which then expires. ``put`` only reports the end of an old one.
+        is_new = key not in keys
+        for event in ("new", "set", "expire", "expired") if is_new else ("set", "expire"):
+            keys.notify(event, key)
+        keys.put(key, value, expires_at)
+    else:
+        keys.put(key, value, expires_at)
+        keys.notify("expire", key)
 
 
 def parse_setex(argv: Argv) -> Expiry:

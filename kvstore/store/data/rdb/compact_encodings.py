@@ -67,7 +67,11 @@ def read_listpack(data: bytes) -> list[bytes]:
             found.append(_signed_bytes_to_decimal(data[start + 1 : at]))
         else:
             raise ValueError
-        at += 1 if at - start < 0x80 else _backlen_bytes(at - start)
+        if at - start < 0x80:
+            at += 1
+        else:
+            # At three sizes, the backlen begins with a zero. Redis 8.8.0 to 8.10.2 omit it.
+            at += _backlen_bytes(at - start) - (at - start in _LENGTH_STEPS[1:] and data[at] != 0)
     if at != len(data) - 1:
         raise ValueError
     return found

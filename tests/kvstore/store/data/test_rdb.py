@@ -83,6 +83,14 @@ def test_list_element_of_any_length_round_trips_through_the_rdb_format(size_byte
     )
 
 
+@pytest.mark.parametrize("bits", [14, 21])
+def test_listpack_may_omit_the_leading_zero_of_a_backlen_as_in_redis_8_8(bits: int) -> None:
+    value = b"v" * ((1 << bits) - 1 - 5)
+    body = write_listpack([value, b"after"])[4:].replace(b"v\x00\xff", b"v\x7f")
+
+    assert read_listpack((4 + len(body)).to_bytes(4, "little") + body) == [value, b"after"]
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_corrupt_rdb_value_causes_neither_a_crash_nor_a_large_allocation(seed: int) -> None:
     rng = random.Random(seed)

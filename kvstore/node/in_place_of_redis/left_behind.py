@@ -1,0 +1,35 @@
+"""Names what a Redis in this node's directory would lack, because a dump holds only keys."""
+
+import logging
+
+from kvstore.node.access.file_users import first_text, recorded_names
+from kvstore.node.service.service import Service
+from kvstore.protocol.arguments import encode_arg, printable
+from kvstore.store.state.system_keys import FILE_USER, USER
+
+log = logging.getLogger(__name__)
+
+
+def warn_of_changes_left_behind(service: Service) -> None:
+    """Log the users and settings that commands have changed. Call this at the node's stop."""
+    store = service.store
+    with service.machine.metadata_lock():
+        names = {*store.user_names(), *map(encode_arg, recorded_names(store))}
+    users = [
+        printable(name)
+        for name in sorted(names)
+        if store.system_value(USER + name)
+        != (store.system_value(FILE_USER + name) or first_text(store, name) or None)
+    ]
+    if users:
+        log.warning(
+            "a Redis here would not have the changes of these users, and would accept their old "
+            "passwords: %s. Before you go back, copy their lines from ACL LIST into its configuration",
+            ", ".join(users),
+        )
+    if values := service.runtime_config.cluster_values:
+        log.warning(
+            "a Redis here would not have what CONFIG SET has changed. Before you go back, add this "
+            "to its configuration: %s",
+            "; ".join(f'{name} "{printable(value)}"' for name, value in values.items()),
+        )
