@@ -7,7 +7,8 @@ memory count: queued pushes, replies that their clients do not read, and what
 Rule 1: a buffer that several clients share counts once.
 
 Rule 2: the largest single reply, message or client's state does not count, because each has a limit
-of its own. So one large request or reply works on a full node too.
+of its own. So one large request or reply works on a full node too. Clients that are still sending
+also get an allowance of their own, because they will soon free what they hold.
 
 Rule 3: over the limit, clients are closed in the order of their bytes times their seconds without
 progress. So a subscriber that reads outlasts those that have stalled, even if it is further behind.
@@ -26,7 +27,7 @@ from typing import Final, NamedTuple, Protocol
 
 from kvstore.node.feeds.output_buffers import IDLE_S, STALLED_S, PendingSend, ReplySender
 from kvstore.node.statistics.stats import Statistics
-from kvstore.store.state.memory_budget import clients_bytes_max
+from kvstore.store.state.memory_budget import clients_bytes_max, senders_bytes_max
 
 # An idle connection takes this much, with its thread. It leaves less room for the rest, but only
 # --max-clients limits the number of connections.
@@ -36,7 +37,7 @@ TLS_BYTES: Final = 32 * 1024  # TLS adds this much to each connection.
 _HELD_BYTES_MIN: Final = 4096
 # Clients that make progress count as idle for this long, so that their sizes decide their order.
 _IDLE_S_MIN: Final = 0.01
-EVICTED: Final = "all clients together hold more memory than --max-memory leaves for them"
+EVICTED: Final = "all clients together hold more memory than --max-memory leaves for them: raise it, or send less at once"
 
 
 class MeasuredClient(Protocol):
@@ -75,6 +76,7 @@ class ClientMemory:
         # Guards the fields below. It is taken before the lock of an output buffer.
         self._lock = threading.Lock()
         self._bytes_max = sys.maxsize
+        self._allowance_bytes = 0  # for the clients that are still sending
         self._held_bytes: dict[int, int] = {}  # by client id
         self._total_held_bytes = 0
         self._stalled_bytes = 0  # the size of the unread replies at the last check
@@ -112,6 +114,7 @@ class ClientMemory:
         """
         self._other_bytes = other_bytes
         self._bytes_max = clients_bytes_max(memory_bytes_max, data_bytes + self._fixed_bytes)
+        self._allowance_bytes = senders_bytes_max(memory_bytes_max)
         self._enforce_limit()
 
     def _enforce_limit(self) -> None:
@@ -126,12 +129,15 @@ class ClientMemory:
 
     def _evict_locked(self, stalled: list[_Candidate]) -> int:
         """Close clients by rule 3. Returns the size that rule 2 has left out."""
-        candidates = [*stalled, *self._list_holders_locked()]
+        holders = self._list_holders_locked()
+        candidates = [*stalled, *holders]
         largest = max(candidates, key=lambda each: each.size_bytes, default=None)
         spared_bytes = self._replies.pushes.largest_bytes
         if largest is not None and largest.size_bytes > spared_bytes:
             candidates.remove(largest)
             spared_bytes = largest.size_bytes
+        senders = (each for each in holders if each.idle_s < STALLED_S and each is not largest)
+        spared_bytes += min(sum(each.size_bytes for each in senders), self._allowance_bytes)
         if self._counted_bytes - spared_bytes <= self._bytes_max:
             return spared_bytes
         candidates += self._list_subscribers()

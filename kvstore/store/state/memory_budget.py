@@ -61,6 +61,7 @@ _SCRIPTS_SHARE: Final = 16
 # 32 MiB allows.
 _CLIENTS_BYTES_MIN: Final = 40 << 20
 _CLIENTS_SHARE: Final = 6
+_SENDERS_SHARE: Final = 3
 _COMMAND_SHARE: Final = 8
 _COMMAND_BYTES_MIN: Final = 16 << 20
 # Job queue workers may write some data beyond the limit, so that they can drain a full node. That
@@ -149,6 +150,11 @@ def clients_bytes_max(memory_bytes_max: int, used_bytes: int) -> int:
         return sys.maxsize
     free_bytes = data_bytes_max(memory_bytes_max) - used_bytes
     return max(free_bytes, memory_bytes_max // _CLIENTS_SHARE, _CLIENTS_BYTES_MIN)
+
+
+def senders_bytes_max(memory_bytes_max: int) -> int:
+    """Return how much more the clients may hold that are still sending, as of a transaction."""
+    return memory_bytes_max // _SENDERS_SHARE
 
 
 def key_access_bytes_max(memory_bytes_max: int) -> int:

@@ -110,6 +110,19 @@ def test_push_over_the_limit_closes_the_subscriber_that_is_furthest_behind(node:
     assert node.statistics.evicted_clients_count == 1
 
 
+def test_clients_that_are_still_sending_may_hold_more_than_stalled_ones(node: Node) -> None:
+    node.clients |= {number: Holder(8 * MIB, idle_s=0.1) for number in range(6)}
+    node.memory.measure(node.clients)
+
+    node.memory.cron(128 * MIB, 0, 0)
+    assert node.statistics.evicted_clients_count == 0
+
+    for client in node.clients.values():
+        client.idle_s = STALLED_S
+    node.memory.cron(128 * MIB, 0, 0)
+    assert node.statistics.evicted_clients_count == 4
+
+
 def test_subscriber_that_reads_outlasts_stalled_ones_with_smaller_backlogs(node: Node) -> None:
     reader, sock = node.subscribe()
     push_mib(reader, 6)
