@@ -296,7 +296,7 @@ def _replace_seams(version: str = "") -> None:
         "kvstore.node.daemon.log_output": {"configure_logging": _do_nothing},
     }
     memory = {"physical_memory_bytes": lambda: MEMORY_BYTES}
-    if version:
+    if version and not any(releases.trees[version].rglob("memory_pools.py")):
         seams["kvstore.store.state.memory_budget"] = memory
     else:
         memory["read_pools"] = lambda: own_program().machine.memory_pools
