@@ -87,6 +87,7 @@ IN_CI: Final = {
     """,
     "G11: clients of a living node, of kvstore.redis and of kv-proxy notice no failover": """
         cluster/test_any_node.py
+        kvstore/proxy/test_caches.py
         kvstore/proxy/test_cuts.py
         kvstore/proxy/test_early_close.py
         kvstore/proxy/test_failures.py

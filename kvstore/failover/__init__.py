@@ -40,6 +40,7 @@ In reading order:
 - ``connection.py`` searches for the next node. ``handshakes.py`` limits how many connections do so
   at once, and ``outage.py`` counts the failures and the time of that search.
 - ``subscriptions.py`` lets a subscriber continue on the next node without missing a message.
+  ``tracking.py`` does the same for a client-side cache.
 - ``blocking.py`` runs the coroutines and the detector for the drivers with blocking I/O.
 - ``tls_sessions.py`` lets both drivers resume TLS sessions.
 """

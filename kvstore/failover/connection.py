@@ -42,6 +42,7 @@ from kvstore.failover.outage import Deadline, Outage
 from kvstore.failover.session import FAILWATCH, HELLO
 from kvstore.failover.silence import Silence
 from kvstore.failover.subscriptions import POSITIONS
+from kvstore.failover.tracking import CACHING_YES
 from kvstore.protocol.error_kinds import ErrorKind, error_kind
 
 _ID: Final = pack(b"ONCE", b"ID")
@@ -51,6 +52,8 @@ _LEVEL_CHECK: Final = pack(b"ONCE", b"SCRIPTS", b"0" * 40)
 # A connection that waits in the handshake queue checks this often whether to give up.
 _QUEUE_CHECK_S: Final = 1.0
 _ANSWER_POLL_S: Final = 0.005
+# A connection with CLIENT TRACKING REDIRECT checks this often whether its target has found a node.
+_TARGET_POLL_S: Final = 0.02
 # The handshake's timeout is multiplied by this in a failover, when many clients connect at once.
 _BUSY_FACTOR: Final = 4
 # The timeout of the first connection attempt, as a multiple of the node's adaptive timeout. The
@@ -286,6 +289,7 @@ class FailoverConnection(Link):
         outage.has_logged_in = self._cluster.has_sessions = True
         await self._restore_scripts(deadline)
         await self._restore_watches(deadline)
+        await self._restore_tracking(outage, deadline)
         for batch, count in session.transaction_batches():
             # Resend MULTI and the queued commands. The replies need no check: if a command is
             # rejected, the node aborts the transaction, and the caller learns that from EXEC.
@@ -305,12 +309,40 @@ class FailoverConnection(Link):
 
     async def _resubscribe(self, outage: Outage, deadline: Deadline) -> None:
         """Continue the subscriptions at the new node, with the first message that was not read."""
-        if request := self._session.subscriptions.resubscribe():
+        subscriptions, is_target = (
+            self._session.subscriptions,
+            self._session.state.tracking.is_target,
+        )
+        requests = [subscriptions.resubscribe(renews_invalidations=is_target)]
+        if is_target:
+            requests.append(subscriptions.renew_invalidations())
+        for request in filter(None, requests):
             (reply,) = await self._ask(request, deadline)
             if isinstance(reply, ReplyError):
                 if str(reply).startswith("UNKNOWN "):  # It was not committed in time.
                     raise LinkError(str(reply))
                 self._refuse_subscriber(reply, outage)
+
+    async def _restore_tracking(self, outage: Outage, deadline: Deadline) -> None:
+        """Turn CLIENT TRACKING on again. The driver must then invalidate the cache."""
+        tracking = self._session.state.tracking
+        if not tracking.is_on:
+            return
+        while tracking.target is not None and not tracking.target.client_id:
+            if tracking.target.is_closed:
+                raise MessagesMissedError("the target of CLIENT TRACKING REDIRECT is closed")
+            self._check_gives_up(outage)
+            await self._io_sleep(self._begin_wait(_TARGET_POLL_S))
+        requests = tracking.restore()
+        for reply in await self._ask(b"".join(requests), deadline, len(requests)):
+            if isinstance(reply, ReplyError):
+                if str(reply).startswith("NOPERM "):
+                    self._refuse_subscriber(reply, outage)
+                raise LinkError(str(reply))  # The target may have lost its node meanwhile.
+        if tracking.is_opt_in:
+            # The old node may have answered a CLIENT CACHING YES that is meant for the next read.
+            # If not, that read is tracked needlessly, which does no harm. Nor does an error.
+            await self._ask(CACHING_YES, deadline)
 
     def _refuse_subscriber(self, refusal: ReplyError, outage: Outage) -> NoReturn:
         """Try another node, because this one can't continue the subscriptions, or else give up."""

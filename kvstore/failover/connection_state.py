@@ -7,6 +7,7 @@ unanswered request, which is where the next node has to continue.
 from typing import Any, Final, NamedTuple
 
 from kvstore.failover.commands import STATEFUL, Request, pack, unpack
+from kvstore.failover.tracking import Tracking
 
 _LIBRARY_INFO: Final = (b"SETINFO", b"LIB-NAME"), (b"SETINFO", b"LIB-VER")
 _CLIENT_SETTINGS: Final = ((b"SETNAME",), (b"NO-EVICT",), (b"NO-TOUCH",), *_LIBRARY_INFO)
@@ -46,7 +47,7 @@ class ConnectionState:
         self.watches: dict[tuple[int, bytes], Any] = {}
         self.watch_failed = False  # a watched key was found changed during a failover
         self.transaction: list[Request] = []  # MULTI and the queued requests
-        self.is_tracking = False  # CLIENT TRACKING ON
+        self.tracking = Tracking()
         self.is_readonly = False  # True after READONLY, until READWRITE or RESET
 
     @property
@@ -77,6 +78,11 @@ class ConnectionState:
         copy.database, copy.logins, copy._others = self.database, self.logins, self._shared_others
         copy._was_reset, copy.is_readonly = self._was_reset, self.is_readonly
         return copy
+
+    @property
+    def is_resp3(self) -> bool:
+        hello = self._others.get((b"HELLO",))
+        return hello is not None and unpack(hello)[1] == b"3"
 
     @property
     def label(self) -> str:
@@ -129,7 +135,8 @@ class ConnectionState:
                 self._unwatch()
                 self.logins, self._others, self.transaction = [], {}, []
                 self.database = self.initial_database = 0
-                self._was_reset, self.is_tracking, self.is_readonly = True, False, False
+                self._was_reset, self.is_readonly = True, False
+                self.tracking.turn_off()
             case b"AUTH":
                 self.logins = [data]
             case b"READONLY" | b"READWRITE":
@@ -159,7 +166,7 @@ class ConnectionState:
         if (setting := tuple(arguments[1:-1])) in _CLIENT_SETTINGS:
             self._set(setting, data)
         elif arguments[1] == b"TRACKING":
-            self.is_tracking = arguments[2] == b"ON"
+            self.tracking.record(unpack(data)[2:])
 
     def _set(self, key: tuple[bytes, ...], data: bytes) -> None:
         self._others.pop(key, None)

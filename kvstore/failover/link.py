@@ -114,7 +114,11 @@ class Link:
         If not, the connection is slower to fail over. It ignores failures that other connections
         have found, and waits until a probe of its own fails.
         """
-        return self._session.subscriptions.can_continue and not self._session.state.is_tracking
+        return self._session.subscriptions.can_continue and self._can_keep_cache()
+
+    def _can_keep_cache(self) -> bool:
+        """Whether a client-side cache, if there is one, can continue on another node."""
+        return self._session.state.tracking.can_continue
 
     def _would_miss_messages(self) -> bool:
         return self._is_listening() and not self._can_continue()
@@ -129,9 +133,8 @@ class Link:
         Such a connection fails over as soon as the node is suspected, before the failure is
         certain.
         """
-        state = self._session.state
-        loses_watches = bool(state.watches) and not self._options.keeps_watches
-        return self._session.is_safe_to_move and not (state.is_tracking or loses_watches)
+        loses_watches = bool(self._session.state.watches) and not self._options.keeps_watches
+        return self._session.is_safe_to_move and self._can_keep_cache() and not loses_watches
 
     def _has_partial_frame(self) -> bool:
         """Whether only part of a pushed message has arrived, so that more bytes are due at once."""
@@ -225,10 +228,14 @@ class Link:
     def _may_fail_over_early(self) -> bool:
         """Whether this connection may leave a silent node before the full silence timeout.
 
-        That requires adaptive timeouts, another node to go to, and either a subscription or a
-        request that should be answered at once, unlike BLPOP.
+        That requires adaptive timeouts, another node to go to, and either a subscription, a
+        client-side cache, or a request that should be answered at once, unlike BLPOP.
         """
-        is_prompt = not (self._is_ready and self._session.is_blocked) or self._is_movable_subscriber
+        is_prompt = (
+            not (self._is_ready and self._session.is_blocked)
+            or self._is_movable_subscriber
+            or (self._session.state.tracking.concerns_cache and self._can_continue())
+        )
         return self._options.is_adaptive and is_prompt and len(self._cluster.nodes) > 1
 
     def _ask_early(self, waiting_since_s: float) -> None:

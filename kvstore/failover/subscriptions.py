@@ -11,11 +11,15 @@ Rule 2: a subscription begins and ends when its confirmation is read. A request 
 confirmation is sent again, and the confirmations that the application already has are dropped.
 
 Rule 3: the application never sees a position.
+
+Rule 4: invalidations of a client-side cache are not in that order, even where they look like
+messages. They are neither counted nor replayed (``tracking.py``).
 """
 
 from typing import Any, Final
 
 from kvstore.failover.commands import REPEATABLE, Request, pack, unpack
+from kvstore.failover.tracking import INVALIDATION_CHANNEL
 
 # Asks the node to send positions, if this connection subscribes.
 POSITIONS: Final = pack(b"ONCE", b"POSITIONS")
@@ -23,6 +27,8 @@ POSITION: Final = b"POSITION "  # A simple string with this prefix holds a posit
 # The first items of the arrays that a node pushes to a subscriber.
 MESSAGES: Final = (b"message", b"pmessage", b"smessage")
 _INVALIDATION: Final = b"invalidate"
+_INVALIDATION_MESSAGE: Final = b"message", INVALIDATION_CHANNEL
+_INVALIDATIONS: Final = b"SUBSCRIBE", INVALIDATION_CHANNEL
 
 
 class Subscriptions:
@@ -68,15 +74,24 @@ class Subscriptions:
             return False
         return all(name in REPEATABLE for name, _ in self.unanswered)
 
-    def resubscribe(self) -> bytes:
-        """Return the request that continues the subscriptions on a new connection, or b""."""
+    def renew_invalidations(self) -> bytes:
+        """Return the SUBSCRIBE to the channel of invalidations, if the client has it, or b""."""
+        return pack(*_INVALIDATIONS) if _INVALIDATIONS in self._subscribed else b""
+
+    def resubscribe(self, *, renews_invalidations: bool = False) -> bytes:
+        """Return the request that continues the subscriptions on a new connection, or b"".
+
+        Every node refuses to continue the channel of invalidations. It is left out if the caller
+        will send ``renew_invalidations``, and have the cache dropped.
+        """
         has_names = bool(self._names) and self._names[0] is not None
         self._repeated_count = self._confirmed_count if has_names else 0
-        if not self._subscribed:
+        kept = [s for s in self._subscribed if not (renews_invalidations and s == _INVALIDATIONS)]
+        if not kept:
             return b""
         self._attempt += 1
         numbers = b"%d" % self._message_count, b"%d" % self._attempt
-        pairs = (each for pair in self._subscribed for each in pair)
+        pairs = (each for pair in kept for each in pair)
         return pack(b"ONCE", b"RESUBSCRIBE", self._position, *numbers, *pairs)
 
     # ---- The node's output ----
@@ -88,7 +103,7 @@ class Subscriptions:
         """
         kind = _as_bytes(frame[0]) if isinstance(frame, list) and len(frame) > 1 else b""
         if kind in MESSAGES and self._subscribed:
-            self.on_message()
+            self.on_message(is_invalidation=(kind, _as_bytes(frame[1])) == _INVALIDATION_MESSAGE)
         elif (text := _as_bytes(frame)).startswith(POSITION):
             self.on_position(text.removeprefix(POSITION))
             return False
@@ -105,8 +120,9 @@ class Subscriptions:
     def on_position(self, position: bytes) -> None:
         self._position, self._message_count = position, 0
 
-    def on_message(self) -> None:
-        self._message_count += 1
+    def on_message(self, *, is_invalidation: bool = False) -> None:
+        if not is_invalidation:
+            self._message_count += 1
 
     def on_confirmation(self, name: bytes) -> bool:
         """Take a confirmation of the first unanswered request. Return False for a repeated one."""

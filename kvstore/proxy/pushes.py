@@ -10,12 +10,19 @@ from enum import Enum, auto
 from typing import Final
 
 from kvstore.failover.subscriptions import MESSAGES, POSITION, Subscriptions
+from kvstore.failover.tracking import INVALIDATION_CHANNEL
 from kvstore.proxy.reply_scanner import ERROR, PUSH, decode
 
 # Captures the first item of an array or a push, such as "message" or "subscribe".
 _KIND: Final = re.compile(rb"[*>]\d+\r\n\$\d\d?\r\n([a-z]+)\r\n")
 _POSITION: Final = b"+" + POSITION
 _MONITORED: Final = re.compile(rb"\+\d+\.\d{6} \[")
+# A message of the channel of invalidations begins so, after its first byte.
+_INVALIDATION_HEAD: Final = b"3\r\n$7\r\nmessage\r\n$20\r\n%b\r\n" % INVALIDATION_CHANNEL
+# These tell a client to drop its whole cache.
+INVALIDATE_ALL_RESP2: Final = b"*%b$-1\r\n" % _INVALIDATION_HEAD
+INVALIDATE_ALL_RESP3: Final = b">2\r\n$10\r\ninvalidate\r\n_\r\n"
+REDIRECT_BROKEN: Final = b">2\r\n$21\r\ntracking-redir-broken\r\n"
 
 
 class Role(Enum):
@@ -73,7 +80,7 @@ class Pushes:
             return Role.HIDDEN
         if self._is_pushed(frame, kind):
             if kind in MESSAGES:
-                subscriptions.on_message()
+                subscriptions.on_message(is_invalidation=frame.startswith(_INVALIDATION_HEAD, 1))
             return Role.PUSHED
         if not (command := self._command):
             return Role.REPLY
@@ -87,6 +94,11 @@ class Pushes:
         if not subscriptions.on_confirmation(decode(frame)[1] or b""):
             return Role.HIDDEN
         return Role.REPLY if len(subscriptions.unanswered) < unanswered_count else Role.PUSHED
+
+
+def is_confirmation(frame: bytes) -> bool:
+    """Whether a frame confirms a SUBSCRIBE."""
+    return _kind_of(frame) == b"subscribe"
 
 
 def _kind_of(frame: bytes) -> bytes:

@@ -20,7 +20,14 @@ from typing import Any, Final
 from kvstore.failover.commands import BLOCKING_POPS, REPEATABLE, STATEFUL, STREAMING, Request, pack
 from kvstore.failover.errors import ReplyError, UnresumableError, is_lost_reply, was_executed
 from kvstore.failover.session import ACK, FENCE, LOOKUP, PENDING, REFUSED, Pop, Session
-from kvstore.proxy.pushes import Pushes, Role
+from kvstore.failover.tracking import Tracking
+from kvstore.proxy.pushes import (
+    INVALIDATE_ALL_RESP2,
+    INVALIDATE_ALL_RESP3,
+    Pushes,
+    Role,
+    is_confirmation,
+)
 from kvstore.proxy.reply_scanner import (
     ERROR,
     NULLS,
@@ -61,7 +68,7 @@ class Relay:
         # Whether to replace the client id in HELLO's reply by 0. With a pool, the true id belongs
         # to a connection that other clients use too.
         self.hides_client_id = False
-        self.is_redirect_target = False  # the target of another client's CLIENT TRACKING REDIRECT
+        self.is_invalidation_due = False  # The application has to drop its client-side cache.
         self.drops_replies = False  # after CLIENT REPLY OFF or SKIP
         # Set when the reply that is being passed on has a blocking pop's element. The caller must
         # clear it.
@@ -81,16 +88,12 @@ class Relay:
     @property
     def is_listening(self) -> bool:
         """Whether the node may push messages at any time, as for pub/sub or CLIENT TRACKING."""
-        return self.is_subscriber or self._gets_invalidations
+        return self.is_subscriber or self._session.state.tracking.concerns_cache
 
     @property
     def is_subscriber(self) -> bool:
         """Whether the connection has pub/sub subscriptions, or has sent MONITOR or FOLLOW."""
         return self.pushes is not None and self.pushes.is_listening
-
-    @property
-    def _gets_invalidations(self) -> bool:
-        return self._session.state.is_tracking or self.is_redirect_target
 
     @property
     def has_sent_write(self) -> bool:
@@ -118,10 +121,26 @@ class Relay:
         subscriptions, head = self._session.subscriptions, self.long_frame_head
         if head and not (subscriptions.is_subscribed and self._is_message(head)):
             return False
-        return subscriptions.can_continue and not self._gets_invalidations
+        return subscriptions.can_continue and self._session.state.tracking.can_continue
 
     def _is_message(self, head: bytes) -> bool:
         return self.pushes.is_message(head) if self.pushes else head[0] == PUSH
+
+    def is_message_in_handshake(self, frame: bytes) -> bool:
+        """Whether a frame is for the application, and no reply to a request of the handshake."""
+        return self._is_message(frame) and not is_confirmation(frame)
+
+    def take_invalidation(self) -> bytes:
+        """Return the message that invalidates the whole cache, if it is due and fits in here."""
+        if not self.is_invalidation_due or self.long_frame_head:
+            return b""
+        self.is_invalidation_due = False
+        if self._session.state.is_resp3:
+            return INVALIDATE_ALL_RESP3
+        is_heard = (
+            self._session.state.tracking.is_target and self._session.subscriptions.is_subscribed
+        )
+        return INVALIDATE_ALL_RESP2 if is_heard else b""
 
     @property
     def is_inside_long_frame(self) -> bool:
@@ -192,8 +211,8 @@ class Relay:
             return edit_reply(frame)
         # Under CLIENT REPLY OFF, the confirmation of a subscription still goes out, because it
         # counts as a pushed message.
-        is_confirmation = name in STREAMING and frame[0] != ERROR
-        return b"" if self.drops_replies and not is_confirmation else frame
+        is_pushed = name in STREAMING and frame[0] != ERROR
+        return b"" if self.drops_replies and not is_pushed else frame
 
     def _take_decoded(self, frame: bytes) -> bytes:
         """Handle a reply that the proxy must inspect, such as an error or the reply to EXEC.
@@ -274,7 +293,7 @@ class Relay:
         replies depend on the lost subscriptions, or if the application already has part of a reply.
         """
         pushes, session = self.pushes, self._session
-        session.state.is_tracking = self.is_redirect_target = False
+        session.state.tracking = Tracking()
         if pushes is None or not pushes.is_listening:
             # No subscription was active, so no reply depends on one, and even a pending SUBSCRIBE
             # can be sent again. A retry is impossible only if the application already has part of a

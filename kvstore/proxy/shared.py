@@ -53,8 +53,6 @@ class NamedUpstream(Protocol):
     @property
     def client_id(self) -> bytes: ...
 
-    def become_redirect_target(self) -> None: ...
-
 
 @dataclass(eq=False)
 class Shared:

@@ -8,6 +8,7 @@ commits, and other clients' requests do not overtake them.
 
 import math
 from collections import deque
+from functools import partial
 from typing import Final
 
 from kvstore.failover.commands import (
@@ -22,7 +23,7 @@ from kvstore.failover.commands import (
 from kvstore.failover.connection_state import ABORTS_TRANSACTION
 from kvstore.proxy.relay import ReplyEditor
 from kvstore.proxy.reply_scanner import ERROR, encode_error
-from kvstore.proxy.shared import Shared
+from kvstore.proxy.shared import NamedUpstream, Shared
 from kvstore.proxy.upstream import Upstream
 
 OK: Final = b"+OK\r\n"
@@ -162,7 +163,11 @@ class SpecialRequests:
             case [b"ID"]:
                 self._send(request, self._on_id)
             case [subcommand, *_] if subcommand in _BEFORE_ID:
-                self._send((b"CLIENT", self._with_current_ids(arguments, _BEFORE_ID[subcommand])))
+                named = self._update_ids(arguments, _BEFORE_ID[subcommand])
+                on_reply = None
+                if subcommand == b"TRACKING" and isinstance(named, Upstream):
+                    on_reply = partial(self._on_redirect, request, named, named.client_id)
+                self._send((b"CLIENT", pack(*arguments)), on_reply)
             case _:
                 self._send(request)
 
@@ -183,11 +188,23 @@ class SpecialRequests:
             self._shared.client_ids[known_id] = upstream
         return self._unless_dropped(reply)
 
-    def _with_current_ids(self, arguments: list[bytes], before_id: bytes) -> bytes:
+    def _on_redirect(
+        self, request: Request, target: Upstream, sent_id: bytes, reply: bytes
+    ) -> bytes:
+        """Take the reply to CLIENT TRACKING REDIRECT. Repeat the request if its target has moved."""
+        if reply[0] != ERROR:
+            self._upstream.redirect_to(target)
+        elif not (target.is_closed or (sent_id and sent_id == target.client_id)):
+            target.connect()
+            self._execute_client(request)
+            return b""
+        return self._unless_dropped(reply)
+
+    def _update_ids(self, arguments: list[bytes], before_id: bytes) -> NamedUpstream | None:
+        """Replace the ids of this proxy's clients by their current ones. Return the last client."""
+        found = None
         for at in range(2, len(arguments)):
             named = self._shared.client_ids.get(arguments[at])
             if named is not None and arguments[at - 1].upper() == before_id:
-                arguments[at] = named.client_id or arguments[at]
-                if before_id == b"REDIRECT":
-                    named.become_redirect_target()
-        return pack(*arguments)
+                arguments[at], found = named.client_id or arguments[at], named
+        return found

@@ -31,7 +31,7 @@ from redis import exceptions
 from kvstore.failover import errors as failover_errors
 from kvstore.failover.blocking import address_count
 from kvstore.failover.clock import now_s, ran_late
-from kvstore.failover.commands import REPEATABLE, STREAMING, Request, unpack
+from kvstore.failover.commands import KEY_READS, REPEATABLE, STREAMING, Request, unpack
 from kvstore.failover.connection import FailoverConnection
 from kvstore.failover.errors import (
     UPGRADE_STEP,
@@ -47,6 +47,7 @@ from kvstore.failover.errors import (
 from kvstore.failover.link import TIMEOUT_MIN_S, Reader
 from kvstore.failover.nodes import shared_cluster
 from kvstore.failover.outage import Deadline, Outage
+from kvstore.failover.sent_scripts import SCRIPTING
 from kvstore.failover.session import PENDING, UNCONFIRMED_POP, Session
 from kvstore.failover.silence import Silence
 from kvstore.redis.discovery import refreshed_cluster
@@ -82,6 +83,7 @@ _CONNECT_POLL_S: Final = 0.01
 # node. A shorter wait is normal for a healthy node.
 _ABANDONED_S_MIN: Final = 0.02
 _CHECKED: Final = STREAMING | {b"CLIENT"}
+_MAY_BE_CACHED: Final = KEY_READS | SCRIPTING | {b"EXEC"}
 
 
 def _blocking_connection(class_name: str, **options: Any) -> Any:
@@ -209,7 +211,7 @@ class RedisPyConnection(FailoverConnection):
         """
         is_first, self._checked_closes = self._checked_closes != self._closes, self._closes
         is_idle = not (self.awaits_reply or self._session.is_streaming)
-        return is_first and is_idle and self._is_ready and not self._session.state.is_tracking
+        return is_first and is_idle and self._is_ready and not self._session.state.tracking.is_on
 
     def is_subscriber(self) -> bool:
         """Whether this connection receives pushed messages, or will again after its failover."""
@@ -307,10 +309,10 @@ class RedisPyConnection(FailoverConnection):
 
     async def _send_rest(self) -> None:
         # If the node has failed, reconnect before sending. Skip that if replies are still due, or
-        # if CLIENT TRACKING is on, whose state a reconnect would lose. The next read handles the
+        # if a reconnect would lose the state of CLIENT TRACKING. The next read handles the
         # failure in those cases. The same goes for a subscriber, which another thread may be reading.
         session = self._session
-        is_busy = session.in_flight or session.is_streaming or session.state.is_tracking
+        is_busy = session.in_flight or session.is_streaming or not self._can_keep_cache()
         if self._is_outdated() and not is_busy:
             self._is_ready = False
         await self._run(None, Deadline.after(self._reply_timeout_s))
@@ -538,6 +540,22 @@ class RedisPyConnection(FailoverConnection):
         """Whether the connection can fail over unnoticed, without losing state that matters."""
         return (self.awaits_reply or self._session.is_streaming) and self._can_continue()
 
+    def _can_keep_cache(self) -> bool:
+        # A resumed read needs an invalidation after its reply, when the caller has control again.
+        session = self._session
+        is_resumed = session.state.tracking.is_on and session.needs_resume
+        if is_resumed and any(name in _MAY_BE_CACHED for name, _ in session.in_flight):
+            return False
+        return super()._can_keep_cache()
+
+    async def _invalidate_cache(self) -> None:
+        """Tell the application's handler of invalidations, if it has one, to drop its whole cache."""
+        handle = getattr(self._parser, "invalidation_push_handler_func", None)
+        if handle is not None and self._session.state.tracking.is_on:
+            push = self._decoded([b"invalidate", None])
+            if inspect.isawaitable(result := handle(push)):
+                await result
+
     def _check_not_closed(self, closes: int) -> None:
         if closes != self._closes:
             raise self._closed_error()
@@ -554,6 +572,7 @@ class RedisPyConnection(FailoverConnection):
             self._connector = self._io_caller()
             await self._find_node(deadline, partial(self._check_not_closed, closes))
             self._connector = None
+            await self._invalidate_cache()
             # A subscriber has continued where it was, so PubSub must not subscribe again.
             for reference in () if self._session.is_streaming else list(self._callbacks):
                 if (callback := reference()) and inspect.isawaitable(result := callback(self)):

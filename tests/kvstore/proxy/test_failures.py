@@ -146,7 +146,7 @@ def test_idle_client_can_still_be_killed_after_the_proxy_reconnects(app, link, d
     assert app.read() == CLOSED
 
 
-@pytest.mark.parametrize("line", ["MONITOR", "FOLLOW *", "CLIENT TRACKING ON"])
+@pytest.mark.parametrize("line", ["MONITOR", "FOLLOW *"])
 @simulated
 def test_proxy_closes_a_client_whose_pushes_no_other_node_can_continue(app, link, line):
     app.ask(line)
@@ -191,7 +191,8 @@ def test_proxy_closes_a_subscriber_that_no_node_continues(app, link, direct):
 
 @simulated
 def test_proxy_sends_pending_replies_before_closing_a_tracking_client(app, link, direct):
-    app.send("HELLO 3", "CLIENT TRACKING ON", "PING")
+    """The cache can't continue, because its target is not a client of the proxy."""
+    app.send("HELLO 3", f"CLIENT TRACKING ON REDIRECT {direct.ask('CLIENT ID')}", "PING")
     while app.read() != b"PONG":
         pass
     link.lose_reply(b"INCR")

@@ -346,8 +346,8 @@ def test_proxy_disconnects_a_client_whose_subscription_cannot_move_to_another_no
 ):
     cluster = stack.enter_context(Cluster(3))
     proxy = start_proxy(cluster.nodes)
-    others = [connect(proxy) for _ in range(3)]
-    for app, line in zip(others, ("MONITOR", "FOLLOW *", "CLIENT TRACKING ON"), strict=True):
+    others = [connect(proxy) for _ in range(2)]
+    for app, line in zip(others, ("MONITOR", "FOLLOW *"), strict=True):
         app.ask_all("HELLO 3", "SUBSCRIBE news", line)
 
     stop(cluster, cluster.nodes[0])

@@ -251,28 +251,6 @@ def test_readonly_client_can_enable_client_side_caching_without_leaving_a_second
 
 
 @simulated
-def test_client_keeps_receiving_cache_invalidations_after_its_node_briefly_hangs(
-    pool_flags,
-) -> None:
-    cluster = Cluster.found("--early-failover=no")
-    start_proxy(cluster, *pool_flags)
-    target, cache, other = (Connection(PROXY_ADDRESS, timeout_s=5) for _ in range(3))
-    target.call("HELLO", 3)
-    assert cache.call("CLIENT", "TRACKING", "ON", "REDIRECT", target.call("CLIENT", "ID")) == "OK"
-    cache.call("GET", "price")
-    other.call("PING")
-
-    hang(cluster.nodes[0], 0.7)
-    assert other.call("SET", "price", 1) == "OK"
-
-    assert len(moves()) == 1
-    assert target.read() == [b"invalidate", [b"price"]]
-    cluster.nodes[0].kill()
-    with pytest.raises(ConnectionError):
-        target.read()
-
-
-@simulated
 def test_delayed_write_of_a_disconnected_client_cannot_overwrite_a_newer_value(
     pool_flags,
 ) -> None:

@@ -343,9 +343,21 @@ def test_client_keeps_its_login_and_selected_database_after_a_failover(connect, 
     assert (info["user"], info["db"], info["name"], r.get("n")) == ("other", 5, "worker", "1")
 
 
-def test_connection_with_client_tracking_raises_instead_of_failing_over(connect, url, proxy):
-    r = connect(url, protocol=3)
-    r.client_tracking_on()
+def test_connection_with_client_tracking_invalidates_its_cache_in_a_failover(connect, url, proxy):
+    r, pushes = connect(url, protocol=3, single_connection_client=True), []
+    r.client_tracking_on(bcast=True, prefix=["n"])
+    r.connection._parser.set_invalidation_push_handler(pushes.append)
+    proxy.lose_reply(b"GET")
+
+    assert (r.get("n"), [keys for _, keys in pushes]) == (None, [None])
+    r.incr("n")
+    r.ping()
+    assert len(pushes) == 2
+
+
+def test_connection_with_redirected_tracking_raises_instead_of_failing_over(connect, url, proxy):
+    r, target = connect(url, protocol=3), connect(url, protocol=3)
+    r.client_tracking_on(clientid=target.client_id())
     proxy.lose_reply(b"GET")
 
     with pytest.raises(NoNodeError):

@@ -29,9 +29,8 @@ class Harm(Flag):
     NONE = 0
     ERROR = auto()  # A request fails.
     HOLD = auto()  # A request waits until the fault is over.
-    # The connection of a watcher, a cache or a Redis replica is closed.
-    CLOSED_FEED = auto()
-    CLOSED_SUBSCRIPTION = auto()
+    CLOSED_FEED = auto()  # The connection of a watcher or a Redis replica is closed.
+    CLOSED_SUBSCRIPTION = auto()  # The connection of a subscriber or a cache is closed.
     MISSED_MESSAGE = auto()  # A subscriber misses a message, or gets it twice or out of order.
     LOST_INVALIDATION = auto()  # A notice between two nodes about a client-side cache is lost.
     STALE_CACHE = auto()  # A client-side cache stays stale until the fault is over.
@@ -69,7 +68,7 @@ class Limit(Enum):
         "docs/COMMANDS.md#client-side-caching")
     OLD_LEVEL = ("until the level has risen, messages are only broadcast",
         "docs/COMMANDS.md#pubsub-and-keyspace-notifications")
-    MOVE = ("a move to another node can end a feed or a cache",
+    MOVE = ("a move to another node can end a feed",
         "docs/PROXY.md#what-the-proxy-cant-hide")
     BACKLOG = ("a moving subscriber can't catch up with more messages than the nodes keep",
         "docs/PROXY.md#what-a-failover-does")

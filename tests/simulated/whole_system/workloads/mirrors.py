@@ -28,6 +28,7 @@ class Mirrors(Workload):
     """One client increments a counter. In the end, all listeners must have its last value."""
 
     listener = ""
+    close_harm = Harm.CLOSED_FEED  # The harm that excuses a listener's closed connection.
     can_be_idle = False  # Whether the setting ``timeout`` may close a listener.
 
     def start(self) -> None:
@@ -84,7 +85,7 @@ class Mirrors(Workload):
                         f"{self.listener} {mode}".strip(),
                         error,
                         since_s - 1,
-                        Harm.CLOSED_FEED,
+                        self.close_harm,
                     )
                 time.sleep(0.5)
 
@@ -209,6 +210,7 @@ class Caches(Mirrors):
     """A cached value must be invalidated soon after it changes, or its connection must be closed."""
 
     chance, listener = 0.35, "a client-side cache"
+    close_harm = Harm.CLOSED_SUBSCRIPTION
     can_be_idle = True
 
     def start_listeners(self) -> None:

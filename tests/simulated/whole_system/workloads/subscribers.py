@@ -62,8 +62,9 @@ def excuse_old_level(site: Site) -> None:
 def check_close(client: Client, what: str, error: Exception, since_s: float, harm: Harm) -> None:
     """Fail the run for a listener's closed connection, unless an injected fault explains the close."""
     history.note(f"{what} {client} got {error!r}", 1)
-    # A cache with REDIRECT may also be closed if an invalidation may have been lost.
-    if "REDIRECT" in what:
+    # A cache with REDIRECT may also be closed if an invalidation may have been lost. A proxy
+    # moves both of its connections in time.
+    if "REDIRECT" in what and not client.route.hides_failures:
         harm |= Harm.LOST_INVALIDATION
     # A timeout is no close: the listener has given up on a request, as during CLIENT PAUSE ALL.
     if isinstance(error, TimeoutError):
