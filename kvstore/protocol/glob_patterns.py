@@ -23,6 +23,7 @@ PATTERN_BYTES_MAX: Final = 4096
 SEGMENT_CHARS_MAX: Final = 64
 SHORT_BYTES_MAX: Final = 256  # names up to this length are matched by a single regex
 _WINDOW_BYTES: Final = 4096
+_SPECIAL: Final = re.compile(rb"[*?[\\]")
 
 Matcher = Callable[[bytes], object]  # returns a true value if the whole text matches
 Segment = list[bytes]  # one regular expression for each character
@@ -59,6 +60,25 @@ def compile_glob(pattern: bytes) -> Matcher:
         return match
     match_long = _long_text_matcher(first, middle, end)
     return lambda text: match(text) if len(text) <= SHORT_BYTES_MAX else match_long(text)
+
+
+def compile_subscribed_glob(pattern: bytes) -> Matcher:
+    """Compile a pattern of PSUBSCRIBE, of which there may be one for each user of an application.
+
+    Those differ only in their literal beginning, so they share one compiled regex for the rest.
+    """
+    rest = find_regex_part(pattern)
+    if not rest or rest == pattern:
+        return compile_glob(pattern)
+    _check_length(pattern)
+    first, match_rest = pattern.removesuffix(rest), compile_glob(rest)
+    return lambda text: text.startswith(first) and match_rest(text[len(first) :])
+
+
+def find_regex_part(pattern: bytes) -> bytes:
+    """Return a pattern from its first special character on if it needs a regex, or else b""."""
+    special = _SPECIAL.search(pattern)
+    return pattern[special.start() :] if special and needs_regex(pattern) else b""
 
 
 def needs_regex(pattern: bytes) -> bool:

@@ -17,7 +17,7 @@ from kvstore.node.client_state.client_states import OPEN
 from kvstore.node.execution.admission import admit
 from kvstore.node.execution.reply_encoding import encode
 from kvstore.node.execution.request import Request
-from kvstore.node.feeds.pubsub import SubscriptionRequest, SubscriptionStep
+from kvstore.node.feeds.pubsub import SubscriptionRequest, SubscriptionStep, check_compilation
 from kvstore.node.server_commands.connection_commands import ping
 from kvstore.node.server_commands.pubsub_commands import (
     SUBSCRIPTION_KINDS,
@@ -93,6 +93,7 @@ class SubscriptionChange(Request):
     def prepare(self) -> None:
         """Check the new subscriptions, and compile their patterns. Raises KVError."""
         added = [(r.kind, name) for r in self.requests if r.is_subscribe for name in r.names]
+        check_compilation(added)
         self._matchers = self.client.service.feeds.pubsub.prepare(self.client, added)
 
     def start(self, on_done: Callable[[Sequence[Request], int], None]) -> None:

@@ -19,7 +19,12 @@ from contextlib import AbstractContextManager
 from typing import Final, NamedTuple, Protocol
 
 from kvstore.errors import TooLargeError
-from kvstore.protocol.glob_patterns import Matcher, compile_glob, glob_match, needs_regex
+from kvstore.protocol.glob_patterns import (
+    Matcher,
+    compile_subscribed_glob,
+    find_regex_part,
+    glob_match,
+)
 from kvstore.protocol.resp import encode_push
 from kvstore.protocol.subscription_kind import Subscription, SubscriptionKind
 from raft.transport.event_loop import EventLoop
@@ -28,11 +33,13 @@ from raft.util.clock import Clock
 NAMES_BYTES_MAX: Final = 32 << 20  # the limit for one client's channel names and patterns together
 NAME_OVERHEAD_BYTES: Final = 64  # even a short name takes some memory
 # Every node matches each message against each pattern. So a byte of a pattern counts this many
-# times, which leaves a client 256 KiB of patterns.
-PATTERN_WEIGHT: Final = 128
-# Every node compiles a pattern while it applies the log. If that needs a regex, a byte counts this
-# many times more, which leaves a client 16 KiB of such patterns, or 0.2 s of compiling.
+# times, which leaves a client 4 MiB of patterns.
+PATTERN_WEIGHT: Final = 8
+# Every node compiles a pattern while it applies the log. A byte that needs a regex counts this many
+# times.
 REGEX_WEIGHT: Final = 16
+# One change of a client's subscriptions may need this much of distinct regexes, or 0.2 s of compiling.
+REGEX_BYTES_MAX: Final = 16 * 1024
 # Buffered Pub/Sub messages are sent as soon as they exceed this size. A larger batch might not fit
 # into a socket's send buffer.
 DEFERRED_BYTES_MAX: Final = 16 * 1024
@@ -79,9 +86,19 @@ _NO_LISTENERS: Final[Listeners] = {}
 
 
 def weigh_compilation(kind: SubscriptionKind, name: bytes) -> int:
-    """Return the size of a name, times REGEX_WEIGHT if it is a pattern that is slow to compile."""
-    is_slow = kind is SubscriptionKind.PATTERN and needs_regex(name)
-    return REGEX_WEIGHT * len(name) if is_slow else len(name)
+    """Return the size of a name, where a byte that is slow to compile counts REGEX_WEIGHT times."""
+    slow_bytes = len(find_regex_part(name)) if kind is SubscriptionKind.PATTERN else 0
+    return len(name) + (REGEX_WEIGHT - 1) * slow_bytes
+
+
+def check_compilation(subscriptions: Iterable[Subscription]) -> None:
+    """Raise TooLargeError if compiling these patterns in one log entry would stall the nodes."""
+    parts = {find_regex_part(n) for kind, n in subscriptions if kind is SubscriptionKind.PATTERN}
+    if sum(map(len, parts)) > REGEX_BYTES_MAX:
+        raise TooLargeError(
+            f"patterns with ?, [ or \\ may differ in {REGEX_BYTES_MAX} bytes at most after their first "
+            "wildcard: subscribe to fewer at a time, and wait for their confirmations"
+        )
 
 
 def _weigh(kind: SubscriptionKind, name: bytes) -> int:
@@ -132,10 +149,10 @@ class PubSub:
             raise TooLargeError(
                 f"a client may listen to names of {NAMES_BYTES_MAX} bytes at most, or to patterns of "
                 f"{NAMES_BYTES_MAX // PATTERN_WEIGHT}, where one with ?, [ or \\ counts {REGEX_WEIGHT} "
-                "times: use fewer, or several connections"
+                "times from its first wildcard on: use fewer, or several connections"
             )
         patterns = (name for kind, name in subscriptions if kind is SubscriptionKind.PATTERN)
-        return {name: compile_glob(name) for name in patterns}
+        return {name: compile_subscribed_glob(name) for name in patterns}
 
     def execute(
         self,

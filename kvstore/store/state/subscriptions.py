@@ -20,7 +20,7 @@ The rows are system keys, and do not advance the revision. The caller holds the 
 from collections.abc import Iterable
 from typing import Final
 
-from kvstore.protocol.glob_patterns import Matcher, compile_glob
+from kvstore.protocol.glob_patterns import Matcher, compile_subscribed_glob
 from kvstore.protocol.keyspace_events import CHANNEL_PREFIX
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.subscriber_command import (
@@ -169,7 +169,7 @@ class SubscriptionTable:
         kind, name = subscription
         self._counts[kind][name] = self._counts[kind].get(name, 0) + 1
         if kind is SubscriptionKind.PATTERN and name not in self._matchers:
-            self._matchers[name] = compile_glob(name)
+            self._matchers[name] = compile_subscribed_glob(name)
         return True
 
 

@@ -13,6 +13,7 @@ from kvstore.protocol.glob_patterns import (
     PATTERN_BYTES_MAX,
     SEGMENT_CHARS_MAX,
     SHORT_BYTES_MAX,
+    compile_subscribed_glob,
     glob_match,
 )
 
@@ -62,6 +63,7 @@ GLOB_BYTES = st.lists(st.sampled_from(list(b"ab*?[]^-\\!.\n"))).map(bytes)
 def test_glob_matching_agrees_with_the_redis_algorithm(pattern: bytes, text: bytes) -> None:
     """Source: redis util.c, stringmatchlen."""
     assert glob_match(pattern, text) is reference_glob(pattern, text)
+    assert bool(compile_subscribed_glob(pattern)(text)) == reference_glob(pattern, text)
 
 
 @pytest.mark.slow

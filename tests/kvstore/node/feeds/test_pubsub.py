@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.errors import TooLargeError
 from kvstore.node.connections.listener import TCPServer
-from kvstore.node.feeds.pubsub import PubSub, SubscriptionRequest
+from kvstore.node.feeds.pubsub import PubSub, SubscriptionRequest, check_compilation
 from kvstore.protocol.keyless_command_checks import CHANNEL_BYTES_MAX
 from kvstore.protocol.subscription_kind import SubscriptionKind
 from tests.raft.support.clock import SteppedClock
@@ -122,12 +122,22 @@ def test_removed_subscriber_leaves_no_subscriptions_behind(pubsub: PubSub) -> No
     assert publish(pubsub, b"a", b"x") == 0
 
 
-def test_client_may_have_fewer_patterns_if_they_are_slow_to_compile(pubsub: PubSub) -> None:
-    names = [b"user:%032d:" % number for number in range(1000)]
-    subscribe(pubsub, Listener(), SubscriptionKind.PATTERN, [name + b"*" for name in names])
+@pytest.mark.parametrize(("form", "count"), [(b"user:%d:[ab]*", 2000), (b"user:%020d:*", 12_000)])
+def test_client_may_have_a_pattern_for_each_of_its_users(pubsub: PubSub, form, count) -> None:
+    listener, names = Listener(), [form % number for number in range(count)]
 
-    with pytest.raises(TooLargeError, match="counts 16 times"):
-        subscribe(pubsub, Listener(), SubscriptionKind.PATTERN, [name + b"?" for name in names])
+    check_compilation((SubscriptionKind.PATTERN, name) for name in names)
+    subscribe(pubsub, listener, SubscriptionKind.PATTERN, names)
+
+    assert pubsub.publish((SubscriptionKind.CHANNEL, names[7].replace(b"[ab]", b"a"), b"")) == 1
+
+
+def test_one_request_may_not_need_many_different_regexes(server: TCPServer) -> None:
+    client = RawClient(server)
+
+    client.send_lines("PSUBSCRIBE " + " ".join(f"?{number:0999}" for number in range(20)))
+
+    assert b"subscribe to fewer at a time" in client.file.readline()
 
 
 def test_subscribe_is_refused_above_the_size_limit_for_channel_names(
@@ -148,11 +158,11 @@ def test_subscribe_is_refused_above_the_size_limit_for_channel_names(
 
 
 def test_patterns_have_a_lower_size_limit_than_channel_names(pubsub: PubSub) -> None:
-    """Every node compiles each pattern while it applies the log."""
-    names = [b"%04000d" % number for number in range(100)]
+    """Every node matches each message against each pattern."""
+    names = [b"%04000d" % number for number in range(1100)]
     subscribe(pubsub, Listener(), SubscriptionKind.CHANNEL, names)
 
-    with pytest.raises(TooLargeError, match="patterns of 262144"):
+    with pytest.raises(TooLargeError, match="patterns of 4194304"):
         subscribe(pubsub, Listener(), SubscriptionKind.PATTERN, names)
 
 
