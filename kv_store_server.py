@@ -624,6 +624,7 @@ class Server:
             self._node.transfer_leadership(None)
         if self._clients.move_clients():
             service.feeds.changes.send_final_progress()
+        service.feeds.subscribers.renew_positions()
         self._clients.server_close()
         self._clients.close_clients()
         self._clients.await_clients()

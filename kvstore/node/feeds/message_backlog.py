@@ -32,6 +32,11 @@ class MessageBacklog:
         self._groups: dict[bytes, list[tuple[int, int, Message]]] | None = None
         self._grouped_index = 0
 
+    @property
+    def quiet_index(self) -> int:
+        """The index from which on no entry has had a message."""
+        return self._entries[-1][0] + 1 if self._entries else self.first_index
+
     def add(self, index: int, messages: Sequence[Message]) -> None:
         """Append messages of the entry ``index``. A long entry may be added in several parts."""
         size_bytes = sum(

@@ -150,7 +150,11 @@ class Subscribers(ApplyObserver):
         self._node, self._machine, self.proposals = node, machine, proposals
         self._lock = threading.RLock()
         self.pubsub = PubSub(self._lock, node.clock, node.loop)
-        self.backlog = MessageBacklog(bytes_max, machine.store.applied_index + 1)
+        # If entries were applied since the state was loaded, their messages have passed unseen.
+        applied_index = machine.store.applied_index
+        is_as_loaded = applied_index == machine.position.index
+        first_index = machine.quiet_index if is_as_loaded else applied_index + 1
+        self.backlog = MessageBacklog(bytes_max, first_index)
         self.table_bytes_max = sys.maxsize
         self._pending_bytes = 0  # the size of the new subscriptions that wait for their commit
         self._by_client: dict[Subscriber, _Registration] = {}
@@ -168,6 +172,7 @@ class Subscribers(ApplyObserver):
         self._deadlines_s: dict[_Registration, float] = {}  # for those that have a change
         self._timer = node.loop.call_at(math.inf, self._expire_changes)
         proposals.on_full_disk = self._on_full_disk
+        machine.before_save = self._before_save
         machine.add_observer(self)
 
     # ---- A client's thread, or the event loop in its place ----
@@ -569,6 +574,21 @@ class Subscribers(ApplyObserver):
         self._positions_at = self.backlog.added_count, self.backlog.added_bytes
         for client, registration in self._resumable.items():
             self.pubsub.push(client, Position(registration.secret, next_index).encode_frame())
+
+    def renew_positions(self) -> None:
+        """Give the subscribers positions after the last message, which outlast a restart."""
+        with self._lock:
+            has_messages = self.backlog.added_count > self._positions_at[0]
+            if has_messages and (next_index := self._find_next_index()):
+                self._send_positions(next_index)
+
+    def _before_save(self) -> int:
+        """Prepare for a restart from the state that is about to be saved: see ``quiet_index.py``."""
+        if not self._machine.store.subscriptions.resumable_count:
+            return 0
+        with self._lock:
+            self.renew_positions()
+            return self.backlog.quiet_index
 
     def _send_position_or_close(self, registration: _Registration, unlogged_count: int = 0) -> bool:
         """Tell a subscriber where it is now. In the middle of an entry, close it and return False."""

@@ -15,6 +15,7 @@ most, provided that the disk has room for that copy.
 The files in a node's data directory, beside the log:
 
     state.db        the saved state; ``state_schema.py`` has its tables
+    state.db.quiet  an optional note for subscribers: see ``quiet_index.py``
     new.db          the next ``state.db``, while it is created, compacted or copied after a flush
     incoming.db     a snapshot that is being received
     outgoing.db     a snapshot that is being written; it is then unlinked, and read while still open
@@ -39,6 +40,7 @@ from kvstore.node.persistence.compaction import Erase
 from kvstore.node.persistence.data_disk import DataDisk
 from kvstore.node.persistence.disk_budget import Disk, Purpose
 from kvstore.node.persistence.in_place_compaction import InPlaceCompaction
+from kvstore.node.persistence.quiet_index import QuietIndexFile
 from kvstore.node.persistence.snapshots import SnapshotReader, SnapshotWriter, StateCopy
 from kvstore.node.persistence.state_loading import LoadProgress
 from kvstore.node.persistence.state_schema import StateDbError, StateHeader
@@ -92,6 +94,7 @@ class StateDb:
         """
         self._directory = directory
         self._path = directory / "state.db"
+        self.quiet_index_file = QuietIndexFile(directory)
         self._fsync = fsync
         self.cache_bytes = cache_bytes  # if it is changed, that takes effect at the next save
         self.used_bytes = 0  # the size of the state file without its free pages

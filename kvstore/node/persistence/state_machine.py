@@ -129,6 +129,10 @@ class StoreMachine(StateMachine):
         self.has_refused_snapshot = False  # The last snapshot that arrived could not be loaded.
         header, self.store = file.load(progress)  # replaced when a snapshot is installed
         self.position = snapshot_position(header)
+        # No entry from this index up to the loaded state has a pub/sub message.
+        self.quiet_index = file.quiet_index_file.read(header)
+        # Called before each save. It returns the quiet index to save, or 0 if nobody needs one.
+        self.before_save: Callable[[], int] = lambda: 0
         # This node's own, unreplicated state, such as observers and WATCHes. It is kept when a
         # snapshot replaces the store.
         self.local = self.store.local
@@ -213,15 +217,18 @@ class StoreMachine(StateMachine):
 
     def begin_save(self, position: Snapshot) -> Callable[[], None]:
         assert self._in_progress is None, "half of an entry must not be saved"
+        quiet_index = self.before_save()
         with self.lock:
             flush = self.store.begin_flush()
             self.saves.on_begun(flush)
             self._has_deleted |= self.store.take_has_deleted()
         membership = position.membership.encode()
         header = StateHeader.of(flush, position.term, membership, position.membership_index)
-        return partial(self._save, self.store, header, flush)
+        return partial(self._save, self.store, header, flush, quiet_index)
 
-    def _save(self, store: KeyValueStore, header: StateHeader, flush: Flush) -> None:
+    def _save(
+        self, store: KeyValueStore, header: StateHeader, flush: Flush, quiet_index: int
+    ) -> None:
         is_saved = False
 
         # Called as soon as the state is durable. If applying log entries was paused for this save,
@@ -229,6 +236,8 @@ class StoreMachine(StateMachine):
         def on_saved() -> None:
             nonlocal is_saved
             is_saved = True
+            if quiet_index:
+                self._file.quiet_index_file.write(header, quiet_index)
             with self.lock:
                 store.end_flush(saved=True)
             self.saves.on_ended()

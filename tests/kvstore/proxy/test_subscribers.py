@@ -14,6 +14,8 @@ import pytest
 
 import kvstore.redis.asyncio
 from kvstore.failover.detector import Detector
+from kvstore.redis.errors import MessagesMissedError
+from raft.driver.snapshots import SAVE_INTERVAL_S
 from tests.kvstore.proxy.test_hangs import HANG_S, connect, hang, lead_at_node_of, start_proxy
 from tests.simulated.whole_system.cluster import PROXY_ADDRESS, Cluster, eventually
 from tests.simulated.whole_system.connections import Connection
@@ -102,6 +104,53 @@ def test_subscriber_waits_out_the_loss_of_the_majority(driver) -> None:
     assert old.get_message(timeout=1) is None
     client.publish("news", "after")
     assert [next(each.listen())["data"] for each in (old, new)] == [b"after"] * 2
+
+
+@pytest.mark.parametrize(
+    ("driver", "count", "fault"), [("library", 1, "kill"), ("proxy", 3, "stop")]
+)
+@simulated
+def test_subscriber_that_has_missed_nothing_outlasts_a_restart_of_all_nodes(
+    driver, count, fault
+) -> None:
+    cluster = Cluster.found(count=count)
+    client = connect(cluster, driver)
+    pubsub = client.pubsub()
+    pubsub.subscribe("news")
+    messages = pubsub.listen()
+    assert next(messages)["type"] == "subscribe"
+    client.publish("news", "before the save")
+    client.publish("other", "for nobody")
+    client.set("key", 1)
+    time.sleep(SAVE_INTERVAL_S + 5 if fault == "kill" else 0)
+    client.publish("news", "after the save")
+    assert [next(messages)["data"] for _ in range(2)] == [b"before the save", b"after the save"]
+    sock = pubsub.connection._sock
+
+    for node in cluster.nodes:
+        getattr(node, fault)()
+    for node in cluster.nodes:
+        node.start()
+    client.publish("news", "after the restart")
+
+    assert pubsub.get_message(timeout=20)["data"] == b"after the restart"
+    assert driver == "library" or pubsub.connection._sock is sock
+
+
+@simulated
+def test_subscriber_gets_an_error_if_a_restart_has_dropped_its_unread_message() -> None:
+    cluster = Cluster.found(count=1)
+    (node,), pubsub = cluster.nodes, connect(cluster, "library").pubsub()
+    pubsub.subscribe("news")
+    assert next(pubsub.listen())["type"] == "subscribe"
+
+    node.restart()
+    cluster.await_ready()
+    node.call("PUBLISH", "news", "missed")
+    node.restart()
+
+    with pytest.raises(MessagesMissedError):
+        pubsub.get_message(timeout=20)
 
 
 @simulated
