@@ -2876,6 +2876,15 @@ MUTANTS: Final = (
         "tests/kvstore/node/feeds/tracking/test_redirects.py::"
         "test_caching_client_is_disconnected_if_an_invalidation_is_lost_between_nodes",
     ),
+    Mutant(
+        "replayed-read-stays-cached",
+        "a client keeps a value that was read before its failover, and that no node tracks",
+        "kvstore/proxy/upstream.py",
+        "is_tracking and self.session.needs_resume\n",
+        "False\n",
+        "tests/kvstore/proxy/test_caches.py::"
+        "test_cache_is_emptied_after_the_replies_of_a_resumed_batch",
+    ),
     # ---- Time ----
     Mutant(
         "expired-by-the-readers-clock",
