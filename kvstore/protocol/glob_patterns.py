@@ -26,6 +26,7 @@ _WINDOW_BYTES: Final = 4096
 # The memory of a matcher of literal segments, and that of a compiled regex.
 _MATCHER_OVERHEAD_BYTES, _SEGMENT_BYTES = 400, 48
 _REGEX_OVERHEAD_BYTES, _REGEX_BYTES_PER_BYTE = 600, 20
+_SPECIAL: Final = re.compile(rb"[*?[\\]")
 
 Matcher = Callable[[bytes], object]  # returns a true value if the whole text matches
 Segment = list[bytes]  # one regular expression for each character
@@ -69,6 +70,25 @@ def measure_pattern_bytes(pattern: bytes) -> int:
     if needs_regex(pattern):
         return _REGEX_OVERHEAD_BYTES + _REGEX_BYTES_PER_BYTE * len(pattern)
     return _MATCHER_OVERHEAD_BYTES + len(pattern) + _SEGMENT_BYTES * pattern.count(b"*")
+
+
+def compile_subscribed_glob(pattern: bytes) -> Matcher:
+    """Compile a pattern of PSUBSCRIBE, of which there may be one for each user of an application.
+
+    Those differ only in their literal beginning, so they share one compiled regex for the rest.
+    """
+    rest = find_regex_part(pattern)
+    if not rest or rest == pattern:
+        return compile_glob(pattern)
+    _check_length(pattern)
+    first, match_rest = pattern.removesuffix(rest), compile_glob(rest)
+    return lambda text: text.startswith(first) and match_rest(text[len(first) :])
+
+
+def find_regex_part(pattern: bytes) -> bytes:
+    """Return a pattern from its first special character on if it needs a regex, or else b""."""
+    special = _SPECIAL.search(pattern)
+    return pattern[special.start() :] if special and needs_regex(pattern) else b""
 
 
 def needs_regex(pattern: bytes) -> bool:
