@@ -5,12 +5,15 @@ been lost, all keys are compared again.
 
 Rule 2: only the user knows that the applications have stopped, so only the user ends the import.
 It then still waits until Redis has had no write for QUIET_S.
+
+Rule 3: both sides close a connection whose reports are not read, so every long step reads them.
 """
 
 import math
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
+from functools import partial
 from typing import Final
 
 from kvstore.client import KVStoreClient
@@ -73,6 +76,7 @@ class Follower:
         self._report = report
         self._should_finish = should_finish
         self._is_finishing = False
+        self._names_here: set[bytes] = set()  # reported by this cluster, and not checked yet
         self._polled_s = -math.inf  # when both sides last reported their changes
         self._status, self._status_s = "", -math.inf  # the last status line, and its time
         self._behind_s = math.inf  # after the last round
@@ -115,32 +119,32 @@ class Follower:
     def _follow(self, to_close: ExitStack) -> None:
         changes = SourceChanges(self._redis, to_close)
         began_s = time.monotonic()
-        names_here: set[bytes] = set()
-        here: KeyTracker | None = None
-
-        def poll() -> None:
-            if time.monotonic() - self._polled_s > POLL_INTERVAL_S:
-                changes.poll()
-                names_here.update(here.fetch_names() if here else ())
-                self._polled_s = time.monotonic()
-                self._notice_finish()
-
+        self._names_here.clear()
         self._importer.copy_functions()
-        self._importer.compare_all(poll)
+        self._importer.compare_all(partial(self._poll, changes, None))
         self._report(
             f"All keys were copied in {time.monotonic() - began_s:.1f} s. Checking the copy."
         )
         here = KeyTracker(to_close.enter_context(closing(self._client.open_connection())))
         here.fetch_names()
-        names_here |= self._importer.find_changed_here(poll)
-        self._copy_changes(changes, here, names_here, began_s)
+        found = self._importer.find_changed_here(partial(self._poll, changes, here))
+        self._names_here |= found
+        self._copy_changes(changes, here, began_s)
 
-    def _copy_changes(
-        self, changes: SourceChanges, here: KeyTracker, names_here: set[bytes], copied_s: float
-    ) -> None:
+    def _poll(self, changes: SourceChanges, here: KeyTracker | None) -> None:
+        """Collect the names that both sides have reported, unless that was done a moment ago."""
+        if time.monotonic() - self._polled_s > POLL_INTERVAL_S:
+            changes.poll()
+            if here:
+                self._names_here |= here.fetch_names()
+            self._polled_s = time.monotonic()
+            self._notice_finish()
+
+    def _copy_changes(self, changes: SourceChanges, here: KeyTracker, copied_s: float) -> None:
         """Copy in rounds until the end. Redis' writes up to the time ``copied_s`` are here already."""
         written_s = time.monotonic()  # when the last round with a write began
         give_up_s = self._behind_s = math.inf
+        poll = partial(self._poll, changes, here)
         while True:
             self._notice_finish()
             is_finishing, began_s = self._is_finishing, time.monotonic()
@@ -148,10 +152,11 @@ class Follower:
             if is_finishing and (why := self._redis.describe_migrating_slots()):
                 raise StaleComparisonError(why)
             names, checks_streams = changes.take()
-            names_here |= here.fetch_names()
+            names_here, self._names_here = self._names_here | here.fetch_names(), set()
             self._polled_s = time.monotonic()
-            written = self._importer.copy_changed(names, names_here, checks_streams=checks_streams)
-            names_here.clear()
+            written = self._importer.copy_changed(
+                names, names_here, poll, checks_streams=checks_streams
+            )
             if self._importer.copy_functions(checks_here=is_finishing):
                 written.append(b"FUNCTION")
             if written:

@@ -138,7 +138,10 @@ class Importer:
     ) -> Iterator[SourceBatch]:
         for page in pages:
             on_page()
-            yield from self._redis.read(page)
+            for batch in self._redis.read(page):
+                yield batch
+                # A page of large values has many batches, and takes long to copy.
+                on_page()
 
     def _delete_unseen(self, number: int, known_count: int, on_page: Callable[[], None]) -> None:
         """Delete the imported keys that the scan has not found, unless Redis seems to have lost them.
@@ -202,18 +205,25 @@ class Importer:
     # ---- Some keys ----
 
     def copy_changed(
-        self, names: Set[bytes], names_here: Set[bytes], *, checks_streams: bool
+        self,
+        names: Set[bytes],
+        names_here: Set[bytes],
+        on_page: Callable[[], None],
+        *,
+        checks_streams: bool,
     ) -> list[bytes]:
         """Copy the keys with these names in all databases, and return those that Redis' clients wrote.
 
         ``names`` may have changed in Redis, and ``names_here`` in this cluster. ``checks_streams``
-        says that the groups of any stream may have changed.
+        says that the groups of any stream may have changed. ``on_page`` is called as in
+        ``compare_all``.
         """
         written: list[bytes] = []
         for number in self._list_databases():
             self._redis.select(number)
             suspects: set[bytes] = set()
             for page in _split_into_pages(names_here):
+                on_page()
                 suspects |= self._filter_changed_here(number, page) | self._skipped.find(
                     number, page
                 )
@@ -221,21 +231,26 @@ class Importer:
             unsure = [
                 key for key, state in states.items() if checks_streams or not state or key in names
             ]
-            before = self._hash_stream_states(unsure)
+            before = self._hash_stream_states(unsure, on_page)
             streams = {key for key in unsure if before[key] != states[key]}
-            for page in _split_into_pages({*names, *suspects, *streams}):
-                for batch in self._redis.read(page):
-                    rows = self._record.load(number, batch.copies)
-                    written += self._copy_batch(number, batch, rows, suspects)
+            pages = _split_into_pages({*names, *suspects, *streams})
+            # No batch is read ahead. The later a key is read, the likelier the applications have
+            # stopped by then, so that the next round need not copy it again.
+            for batch in self._read_pages(pages, on_page):
+                rows = self._record.load(number, batch.copies)
+                written += self._copy_batch(number, batch, rows, suspects)
             # A state describes the copy only if it was the same before and after the stream was read.
             copied = [key for key in unsure if states.get(key) == b""]
-            for key, after in self._hash_stream_states(copied).items():
+            for key, after in self._hash_stream_states(copied, on_page).items():
                 states[key] = after if after == before[key] else b""
         return written
 
-    def _hash_stream_states(self, keys: Iterable[bytes]) -> dict[bytes, bytes]:
+    def _hash_stream_states(
+        self, keys: Iterable[bytes], on_page: Callable[[], None]
+    ) -> dict[bytes, bytes]:
         states: dict[bytes, bytes] = {}
         for page in _split_into_pages(keys):
+            on_page()
             states |= self._redis.hash_stream_states(page)
         return states
 

@@ -16,7 +16,10 @@ import pytest
 import redis
 
 from kvstore.manager.migration import import_follower
+from kvstore.manager.migration.change_tracking import KeyTracker
+from kvstore.manager.migration.import_writer import ImportWriter
 from kvstore.manager.migration.key_value_record import read_dump
+from kvstore.manager.migration.redis_connection import PAGE_KEYS
 from kvstore.manager.ports import find_free_ports
 from kvstore.store.data.rdb.serialization import StreamValue, canonical_form
 from kvstore.text.progress_reports import ManagerError
@@ -188,6 +191,23 @@ def test_all_keys_are_compared_again_if_changes_have_no_names(
 
     assert AGAIN in output and EQUAL in output
     assert contents_of(here) == contents_of(source)
+
+
+def test_reports_of_both_sides_are_read_during_a_round(
+    single: Cluster, source: Any, here: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Either side closes a connection on which too many names wait."""
+    steps: list[str] = []
+    fetch_names, write = KeyTracker.fetch_names, ImportWriter.write
+    monkeypatch.setattr(import_follower, "POLL_INTERVAL_S", -1)
+    monkeypatch.setattr(KeyTracker, "fetch_names", lambda *a: steps.append("r") or fetch_names(*a))
+    monkeypatch.setattr(ImportWriter, "write", lambda *a: steps.append("w") or write(*a))
+    with following(single, source) as run:
+        source.mset({f"k{number}": "v" for number in range(3 * PAGE_KEYS)})
+        assert EQUAL in run.finish()
+
+    assert steps.count("w") == "".join(steps).count("rrw") == 3
+    assert here.dbsize() == 3 * PAGE_KEYS
 
 
 def test_swap_is_noticed_if_a_busy_source_resets_its_statistics(
