@@ -7,6 +7,8 @@ Rule 2: only the user knows that the applications have stopped, so only the user
 It then still waits until Redis has had no write for QUIET_S.
 
 Rule 3: both sides close a connection whose reports are not read, so every long step reads them.
+
+Rule 4: an import that does not catch up ends, whether its rounds stay long or it keeps starting over.
 """
 
 import math
@@ -34,6 +36,12 @@ ROUND_S_MIN: Final = 0.2
 POLL_INTERVAL_S: Final = 0.5
 STATUS_INTERVAL_S: Final = 5.0
 CAUGHT_UP_S: Final = 3.0
+# The applications stop for one or two rounds, so the switch is not offered after a longer round.
+ROUND_S_MAX: Final = 15.0
+GAIN_RATIO: Final = 0.8  # The import gains on Redis if its lag shrinks to this share.
+ROUNDS_WITHOUT_GAIN_MAX: Final = 3
+# An import ends if it has failed this often, and for OUTAGE_TIMEOUT_S, without catching up between.
+FAILURES_MAX: Final = 5
 _SWITCH_DESPITE_SKIPPED_KEYS: Final = (
     "The sides differ in the keys listed above, so first delete or correct those. To switch "
     "although the import will then exit with 1"
@@ -46,6 +54,11 @@ def check_can_be_followed(redis: ImportSource) -> None:
     try:
         if redis.cluster_id is not None:
             raise KVError("it is a KV Store")
+        if redis.replica_of:
+            raise ManagerError(
+                f"{redis.address} can't be followed: it is a replica, so it can't tell whether it "
+                f"has the last writes. Run the same command with its master, {redis.replica_of}"
+            )
         with ExitStack() as to_close:
             SourceChanges(redis, to_close)
         redis.libraries()
@@ -55,6 +68,26 @@ def check_can_be_followed(redis: ImportSource) -> None:
             f"{redis.address} can't be followed: {str(error).rstrip('.')}. Import without --follow, "
             "stop your applications, and import again"
         ) from error
+
+
+class RoundTrend:
+    """Tells whether rounds that are too long for a switch are getting shorter."""
+
+    def __init__(self) -> None:
+        self._gained_s = math.inf  # the duration of the last long round that was a gain
+        self._without_gain_count = 0
+
+    @property
+    def is_stalled(self) -> bool:
+        return self._without_gain_count >= ROUNDS_WITHOUT_GAIN_MAX
+
+    def record(self, round_s: float) -> None:
+        if round_s <= ROUND_S_MAX:
+            self._gained_s, self._without_gain_count = math.inf, 0
+        elif round_s < self._gained_s * GAIN_RATIO:
+            self._gained_s, self._without_gain_count = round_s, 0
+        else:
+            self._without_gain_count += 1
 
 
 class Follower:
@@ -81,6 +114,8 @@ class Follower:
         self._status, self._status_s = "", -math.inf  # the last status line, and its time
         self._behind_s = math.inf  # after the last round
         self._skipped_count = 0  # as last reported
+        # How often the import has failed since it last offered the switch, and when it first did.
+        self._failures_count, self._first_failure_s = 0, math.inf
 
     def run(self) -> None:
         """Return once the user has asked to finish, and all writes are copied.
@@ -107,6 +142,7 @@ class Follower:
                         f"the two sides may differ: {why}. To continue, run the same command. If Redis "
                         "has a new address, first put that into the name of the file redis-*.imported"
                     ) from error
+                self._count_failure(why)
                 if why != last_why or self._status:
                     self._report(
                         f"All keys are compared again, so keep your applications on Redis: {why}."
@@ -115,6 +151,18 @@ class Follower:
                 time.sleep(ROUND_S_MIN)
                 self._redis.reconnect()
         self._importer.delete_helper_keys()
+
+    def _count_failure(self, why: str) -> None:
+        """Raise ManagerError if the import keeps failing before it has caught up."""
+        self._failures_count += 1
+        self._first_failure_s = min(self._first_failure_s, time.monotonic())
+        is_lasting = time.monotonic() - self._first_failure_s > OUTAGE_TIMEOUT_S
+        if is_lasting and self._failures_count >= FAILURES_MAX:
+            raise ManagerError(
+                f"the import can't catch up, because it had to start over {self._failures_count} "
+                f"times. The last reason: {why}. Keep your applications on Redis, remove that "
+                "cause, and run the same command again"
+            )
 
     def _follow(self, to_close: ExitStack) -> None:
         changes = SourceChanges(self._redis, to_close)
@@ -144,7 +192,7 @@ class Follower:
         """Copy in rounds until the end. Redis' writes up to the time ``copied_s`` are here already."""
         written_s = time.monotonic()  # when the last round with a write began
         give_up_s = self._behind_s = math.inf
-        poll = partial(self._poll, changes, here)
+        poll, trend = partial(self._poll, changes, here), RoundTrend()
         while True:
             self._notice_finish()
             is_finishing, began_s = self._is_finishing, time.monotonic()
@@ -175,7 +223,16 @@ class Follower:
                 )
             if is_finishing:
                 give_up_s = min(give_up_s, time.monotonic() + FINISH_TIMEOUT_S)
-            self._show_status(time.monotonic() - copied_s, written, is_quiet)
+            round_s = time.monotonic() - began_s
+            trend.record(round_s)
+            if trend.is_stalled and not self._is_finishing:
+                self._importer.delete_helper_keys()
+                raise ManagerError(
+                    "the import can't catch up, because Redis changes as fast as it is copied: the "
+                    f"last changes took {round_s:.0f} s to copy. Keep your applications on Redis, and "
+                    "run the same command when they write less. Or stop them first, and then run it"
+                )
+            self._show_status(time.monotonic() - copied_s, round_s, written, is_quiet)
             copied_s = began_s
             time.sleep(max(began_s + ROUND_S_MIN - time.monotonic(), 0))
 
@@ -187,13 +244,22 @@ class Follower:
                 "Ctrl-C again aborts."
             )
 
-    def _show_status(self, behind_s: float, written: list[bytes], is_quiet: bool) -> None:
+    def _show_status(
+        self, behind_s: float, round_s: float, written: list[bytes], is_quiet: bool
+    ) -> None:
         """Report how far behind the copy is, and when it is time to stop the applications."""
         # If large keys keep changing, the rounds stop getting shorter before they are short.
-        is_catching_up = CAUGHT_UP_S < behind_s < self._behind_s * 0.8
+        is_catching_up = CAUGHT_UP_S < behind_s < self._behind_s * GAIN_RATIO
         self._behind_s = behind_s
         if is_catching_up:
             self._report(f"Catching up: {behind_s:.1f} s behind Redis.")
+            return
+        if round_s > ROUND_S_MAX and not self._is_finishing:
+            self._report(
+                f"{behind_s:.1f} s behind Redis, which is too far to switch. Keep your "
+                "applications running."
+            )
+            self._status = ""
             return
         if self._status and time.monotonic() - self._status_s < STATUS_INTERVAL_S:
             return
@@ -201,6 +267,7 @@ class Follower:
             self._skipped_count = len(self._skipped)
             self._report(self._skipped.save() or "No key is left out any more.")
         if not self._is_finishing:
+            self._failures_count, self._first_failure_s = 0, math.inf
             lag = "Nothing changes in Redis" if is_quiet else f"{behind_s:.1f} s behind Redis"
             switch = _SWITCH_DESPITE_SKIPPED_KEYS if self._skipped_count else "To switch"
             status = f"{lag}. {switch}, stop your applications, then press Ctrl-C or send SIGTERM."

@@ -57,6 +57,7 @@ class ImportSource(ShardRouter):
         first = connect_redis(url, "there is no such file, and")
         self.address = first.address
         self.cluster_id = first.cluster_id()  # None unless the source is a KV Store
+        self.replica_of: Address | None = None  # the master, if the source is a single replica
         self._report = report
         self._database = 0
         self.has_exact_expiries = True  # False once the source has refused PEXPIRETIME
@@ -87,7 +88,7 @@ class ImportSource(ShardRouter):
         if info.get("role") != "slave":
             return
         self._counts_expired = True
-        master = Address(info["master_host"], int(info["master_port"]))
+        master = self.replica_of = Address(info["master_host"], int(info["master_port"]))
         if info["master_link_status"] != "up":
             raise ManagerError(
                 f"{redis.address} is a replica that has lost its master, and may lack keys. Name the master, "

@@ -18,6 +18,7 @@ import redis
 from kvstore.manager.migration import import_follower
 from kvstore.manager.migration.change_tracking import KeyTracker
 from kvstore.manager.migration.import_writer import ImportWriter
+from kvstore.manager.migration.importer import Importer
 from kvstore.manager.migration.key_value_record import read_dump
 from kvstore.manager.migration.redis_connection import PAGE_KEYS
 from kvstore.manager.ports import find_free_ports
@@ -91,6 +92,18 @@ class Following:
         self.thread.join(WAIT_TIMEOUT_S)
         assert not self.thread.is_alive(), self.lines
         return "\n".join(self.lines)
+
+
+class Ticking:
+    """Stands for the module ``time``. Its clock moves only in ``sleep``, which returns at once."""
+
+    now_s = 0.0
+
+    def monotonic(self) -> float:
+        return self.now_s
+
+    def sleep(self, seconds: float) -> None:
+        self.now_s += seconds
 
 
 @contextmanager
@@ -401,6 +414,50 @@ def test_import_fails_if_the_applications_keep_writing(
         eventually(lambda: source.incr("counter") and not run.thread.is_alive(), "it gives up")
 
     assert "not equal: Redis is still being written to, such as 'counter'" in run.lines[-1]
+
+
+def test_import_that_does_not_gain_ends_without_offering_the_switch(
+    single: Cluster, source: Any, here: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(import_follower, "ROUND_S_MAX", 0)
+    monkeypatch.setattr(import_follower, "GAIN_RATIO", 1e-9)
+    source.set("k", "v")
+    run = Following(single, f"redis://127.0.0.1:{port_of(source)}")
+    run.await_line("can't catch up, because Redis changes as fast as it is copied")
+
+    assert READY not in run.finish() and "too far to switch" in run.lines[-2]
+    assert here.keys() == [b"k"]
+
+
+def test_import_that_keeps_starting_over_ends(
+    single: Cluster, source: Any, here: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both sides answer between the failures, so none of them is an outage."""
+    find_changed_here = Importer.find_changed_here
+    monkeypatch.setattr(import_follower, "OUTAGE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(import_follower, "POLL_INTERVAL_S", -1)
+    monkeypatch.setattr(import_follower, "time", Ticking())
+    monkeypatch.setattr(
+        Importer, "find_changed_here", lambda *a: source.swapdb(1, 2) and find_changed_here(*a)
+    )
+    source.set("k", "v")
+    run = Following(single, f"redis://127.0.0.1:{port_of(source)}")
+    run.await_line("start over 5 times. The last reason: Redis has swapped two databases")
+
+    assert READY not in run.finish()
+
+
+def test_replica_is_refused_with_the_address_of_its_master(
+    single: Cluster, source: Any, here: Any, tmp_path: Path
+) -> None:
+    source.config_set("repl-diskless-sync-delay", 0)
+    (tmp_path / "other").mkdir()
+    with real_redis(tmp_path / "other", "--replicaof", "127.0.0.1", str(port_of(source))) as port:
+        replica: Any = redis.Redis(port=port)
+        eventually(lambda: replica.info()["master_link_status"] == "up", "the replica is in sync")
+        output = Following(single, f"redis://127.0.0.1:{port}").finish()
+
+    assert f"Run the same command with its master, 127.0.0.1:{port_of(source)}" in output
 
 
 @pytest.mark.parametrize("rule", ["-client|tracking", "-subscribe", "resetchannels", "-xinfo"])
