@@ -110,6 +110,11 @@ class SourceChanges:
                 raise StaleComparisonError("Redis has swapped two databases")
             self._has_stream_commands |= now.silent_stream_commands != before.silent_stream_commands
 
+    @property
+    def names_count(self) -> int:
+        """How many changed keys were collected since the last ``take``."""
+        return len(self._names)
+
     def take(self) -> tuple[set[bytes], bool]:
         """Return the keys changed since the last call, and whether any stream's groups may have."""
         self.poll()

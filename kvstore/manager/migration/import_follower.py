@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import partial
-from typing import Final
+from typing import Final, NoReturn
 
 from kvstore.client import KVStoreClient
 from kvstore.errors import BusyError, KVError, NoPrimaryError, NotPrimaryError, OutcomeUnknownError
@@ -40,6 +40,11 @@ CAUGHT_UP_S: Final = 3.0
 ROUND_S_MAX: Final = 15.0
 GAIN_RATIO: Final = 0.8  # The import gains on Redis if its lag shrinks to this share.
 ROUNDS_WITHOUT_GAIN_MAX: Final = 3
+# If Redis gets new keys much faster than they are copied, those rounds would take hours, and the
+# names would fill the memory. So a round is given up after this time, if twice as many keys have
+# changed as it copies, and more than BACKLOG_KEYS_MAX.
+BACKLOG_TIMEOUT_S: Final = ROUND_S_MAX * (ROUNDS_WITHOUT_GAIN_MAX + 1)
+BACKLOG_KEYS_MAX: Final = 1_000_000
 # An import ends if it has failed this often, and for OUTAGE_TIMEOUT_S, without catching up between.
 FAILURES_MAX: Final = 5
 _SWITCH_DESPITE_SKIPPED_KEYS: Final = (
@@ -188,11 +193,32 @@ class Follower:
             self._polled_s = time.monotonic()
             self._notice_finish()
 
+    def _poll_in_round(
+        self, changes: SourceChanges, here: KeyTracker, began_s: float, names_count: int
+    ) -> None:
+        """Poll, and raise ManagerError if the changes far outgrow this round's ``names_count``."""
+        self._poll(changes, here)
+        is_outgrown = changes.names_count > max(2 * names_count, BACKLOG_KEYS_MAX)
+        if (
+            is_outgrown
+            and time.monotonic() - began_s > BACKLOG_TIMEOUT_S
+            and not self._is_finishing
+        ):
+            self._give_up(f"{pluralize(changes.names_count, 'changed key')} piled up")
+
+    def _give_up(self, evidence: str) -> NoReturn:
+        self._importer.delete_helper_keys()
+        raise ManagerError(
+            f"the import can't catch up, because Redis changes too fast: {evidence}. Keep your "
+            "applications on Redis, and run the same command when they write less. Or stop them "
+            "first, and then run it"
+        )
+
     def _copy_changes(self, changes: SourceChanges, here: KeyTracker, copied_s: float) -> None:
         """Copy in rounds until the end. Redis' writes up to the time ``copied_s`` are here already."""
         written_s = time.monotonic()  # when the last round with a write began
         give_up_s = self._behind_s = math.inf
-        poll, trend = partial(self._poll, changes, here), RoundTrend()
+        trend = RoundTrend()
         while True:
             self._notice_finish()
             is_finishing, began_s = self._is_finishing, time.monotonic()
@@ -202,6 +228,7 @@ class Follower:
             names, checks_streams = changes.take()
             names_here, self._names_here = self._names_here | here.fetch_names(), set()
             self._polled_s = time.monotonic()
+            poll = partial(self._poll_in_round, changes, here, began_s, len(names))
             written = self._importer.copy_changed(
                 names, names_here, poll, checks_streams=checks_streams
             )
@@ -226,12 +253,7 @@ class Follower:
             round_s = time.monotonic() - began_s
             trend.record(round_s)
             if trend.is_stalled and not self._is_finishing:
-                self._importer.delete_helper_keys()
-                raise ManagerError(
-                    "the import can't catch up, because Redis changes as fast as it is copied: the "
-                    f"last changes took {round_s:.0f} s to copy. Keep your applications on Redis, and "
-                    "run the same command when they write less. Or stop them first, and then run it"
-                )
+                self._give_up(f"the last changes took {round_s:.0f} s to copy")
             self._show_status(time.monotonic() - copied_s, round_s, written, is_quiet)
             copied_s = began_s
             time.sleep(max(began_s + ROUND_S_MIN - time.monotonic(), 0))

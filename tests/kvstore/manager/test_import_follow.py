@@ -423,10 +423,29 @@ def test_import_that_does_not_gain_ends_without_offering_the_switch(
     monkeypatch.setattr(import_follower, "GAIN_RATIO", 1e-9)
     source.set("k", "v")
     run = Following(single, f"redis://127.0.0.1:{port_of(source)}")
-    run.await_line("can't catch up, because Redis changes as fast as it is copied")
+    run.await_line("can't catch up, because Redis changes too fast: the last changes took")
 
     assert READY not in run.finish() and "too far to switch" in run.lines[-2]
     assert here.keys() == [b"k"]
+
+
+def test_round_is_given_up_if_far_more_keys_change_than_it_copies(
+    single: Cluster, source: Any, here: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write = ImportWriter.write
+    for name in "POLL_INTERVAL_S", "BACKLOG_TIMEOUT_S", "BACKLOG_KEYS_MAX":
+        monkeypatch.setattr(import_follower, name, -1)
+    monkeypatch.setattr(
+        ImportWriter, "write", lambda *a: source.mset({"a": 1, "b": 1, "c": 1}) and write(*a)
+    )
+    with following(single, source) as run:
+        source.set("k", "v")
+        run.await_line("can't catch up, because Redis changes too fast: 3 changed keys piled up")
+
+    monkeypatch.setattr(ImportWriter, "write", write)
+    with following(single, source) as run:
+        assert EQUAL in run.finish()
+    assert contents_of(here) == contents_of(source)
 
 
 def test_import_that_keeps_starting_over_ends(
