@@ -218,7 +218,7 @@ class Follower:
         """Copy in rounds until the end. Redis' writes up to the time ``copied_s`` are here already."""
         written_s = time.monotonic()  # when the last round with a write began
         give_up_s = self._behind_s = math.inf
-        trend = RoundTrend()
+        trend, round_s = RoundTrend(), 0.0
         while True:
             self._notice_finish()
             is_finishing, began_s = self._is_finishing, time.monotonic()
@@ -229,8 +229,14 @@ class Follower:
             names_here, self._names_here = self._names_here | here.fetch_names(), set()
             self._polled_s = time.monotonic()
             poll = partial(self._poll_in_round, changes, here, began_s, len(names))
+            # Postponing keys after a long round would make the next one look like a gain.
+            postpones = not is_finishing and round_s <= ROUND_S_MAX
             written = self._importer.copy_changed(
-                names, names_here, poll, checks_streams=checks_streams
+                names,
+                names_here,
+                poll,
+                checks_streams=checks_streams,
+                postpones_large=postpones,
             )
             if self._importer.copy_functions(checks_here=is_finishing):
                 written.append(b"FUNCTION")
@@ -291,6 +297,11 @@ class Follower:
         if not self._is_finishing:
             self._failures_count, self._first_failure_s = 0, math.inf
             lag = "Nothing changes in Redis" if is_quiet else f"{behind_s:.1f} s behind Redis"
+            if count := self._importer.postponed_count:
+                lag = (
+                    f"{behind_s:.1f} s behind Redis, with {pluralize(count, 'large, busy key')} "
+                    "left for the stop"
+                )
             switch = _SWITCH_DESPITE_SKIPPED_KEYS if self._skipped_count else "To switch"
             status = f"{lag}. {switch}, stop your applications, then press Ctrl-C or send SIGTERM."
         elif written:

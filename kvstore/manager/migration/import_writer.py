@@ -220,7 +220,7 @@ class ImportWriter:
 
     def _attempt(self, writes: Mapping[bytes, Write]) -> dict[bytes, _Outcome | str]:
         """Try each write once, and return its outcome, or why this store can't hold the value."""
-        large = [key for key, write in writes.items() if _is_large(write.copy)]
+        large = [key for key, write in writes.items() if is_large(write.copy)]
         small = {key: write for key, write in writes.items() if key not in large}
         outcomes: dict[bytes, _Outcome | str] = {}
         try:
@@ -255,7 +255,7 @@ class ImportWriter:
         return [*packed]
 
     def _write_alone(self, key: bytes, write: Write) -> _Outcome | str:
-        is_staged = bool(write.copy.dump) or _is_large(write.copy)
+        is_staged = bool(write.copy.dump) or is_large(write.copy)
         try:
             if is_staged:
                 self._stage(write.copy)
@@ -352,14 +352,15 @@ class ImportWriter:
         self._record.record_imported(self._database, done)
 
 
-def _is_large(copy: KeyCopy) -> bool:
+def is_large(copy: KeyCopy) -> bool:
+    """Return whether a value needs requests of its own."""
     return len(copy.dump) > INLINE_DUMP_BYTES_MAX or len(copy.string or b"") > BATCH_BYTES_MAX
 
 
 def _pack_if_simple(write: Write) -> bytes:
     """Return the value for MRESTORE, or b"" if the key needs a request of its own."""
     copy, last, is_stream = write
-    if is_stream or last.groups or copy == NO_KEY or _is_large(copy):
+    if is_stream or last.groups or copy == NO_KEY or is_large(copy):
         return b""
     # A key that may have another version by now would keep all others from being written.
     if last.version and (last.version == NOT_OURS or last.dump or is_expiring(last.expires_ms)):

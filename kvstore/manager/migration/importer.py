@@ -12,7 +12,7 @@ from kvstore.client.loader import read_ahead
 from kvstore.manager.migration.copying import progress_bar
 from kvstore.manager.migration.import_record import ImportedKey, ImportRecord
 from kvstore.manager.migration.import_source import ImportSource, SourceBatch, parse_libraries
-from kvstore.manager.migration.import_writer import ImportWriter, Write
+from kvstore.manager.migration.import_writer import ImportWriter, Write, is_large
 from kvstore.manager.migration.key_value_record import (
     EXPIRY_TOLERANCE_MS,
     NO_KEY,
@@ -54,8 +54,17 @@ class Importer:
         self._databases = record.databases()  # those that have or had keys in Redis
         # For each database, the hash of each stream's groups at its last copy, or b"" if unknown.
         self._stream_states: defaultdict[int, dict[bytes, bytes]] = defaultdict(dict)
+        # For each database, the keys that were large at their last copy, and the changed ones among
+        # them that wait for a later round.
+        self._large_keys: defaultdict[int, set[bytes]] = defaultdict(set)
+        self._postponed: defaultdict[int, set[bytes]] = defaultdict(set)
         self._libraries: dict[bytes, bytes] | None = None  # Redis' functions at their last copy
         self.counts: Counter[str] = Counter()  # of the keys that "came", and that were "deleted"
+
+    @property
+    def postponed_count(self) -> int:
+        """How many changed keys the last ``copy_changed`` has left for the next."""
+        return sum(map(len, self._postponed.values()))
 
     def close(self) -> None:
         for writer in self._writers.values():
@@ -112,6 +121,7 @@ class Importer:
             writer.recover()
         self._record.begin_run()
         self._stream_states.clear()
+        self._postponed.clear()
         process = self._redis.run_ids_text()
         for number in numbers:
             self._redis.select(number)
@@ -211,12 +221,17 @@ class Importer:
         on_page: Callable[[], None],
         *,
         checks_streams: bool,
+        postpones_large: bool,
     ) -> list[bytes]:
         """Copy the keys with these names in all databases, and return those that Redis' clients wrote.
 
         ``names`` may have changed in Redis, and ``names_here`` in this cluster. ``checks_streams``
         says that the groups of any stream may have changed. ``on_page`` is called as in
         ``compare_all``.
+
+        With ``postpones_large``, a large key waits for the first call that does not name it. Copying
+        a busy queue or stream again and again would take most of the time of each round, and every
+        such copy but the last is wasted.
         """
         written: list[bytes] = []
         for number in self._list_databases():
@@ -227,13 +242,18 @@ class Importer:
                 suspects |= self._filter_changed_here(number, page) | self._skipped.find(
                     number, page
                 )
+            postponed = self._large_keys[number] & names if postpones_large else set()
+            due = {*names, *self._postponed[number]} - postponed
+            self._postponed[number] = {*postponed}
             states = self._stream_states[number]
             unsure = [
-                key for key, state in states.items() if checks_streams or not state or key in names
+                key
+                for key, state in states.items()
+                if (checks_streams or not state or key in due) and key not in postponed
             ]
             before = self._hash_stream_states(unsure, on_page)
             streams = {key for key in unsure if before[key] != states[key]}
-            pages = _split_into_pages({*names, *suspects, *streams})
+            pages = _split_into_pages(due | suspects | streams)
             # No batch is read ahead. The later a key is read, the likelier the applications have
             # stopped by then, so that the next round need not copy it again.
             for batch in self._read_pages(pages, on_page):
@@ -285,6 +305,9 @@ class Importer:
             for key in states.keys() & batch.copies.keys():
                 del states[key]
             states |= dict.fromkeys(batch.streams, b"")
+            large = self._large_keys[number]
+            large.difference_update(batch.copies)
+            large.update(key for key, copy in batch.copies.items() if is_large(copy))
         if writes:
             problems = self._write(number, writes) | problems
         for key, why in problems.items():

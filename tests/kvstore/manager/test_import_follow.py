@@ -3,6 +3,7 @@
 OTHER_SERVERS may name more programs to test with, separated by colons.
 """
 
+import random
 import signal
 import subprocess
 import sys
@@ -16,8 +17,8 @@ import pytest
 import redis
 
 from kvstore.manager.migration import import_follower
-from kvstore.manager.migration.change_tracking import KeyTracker
-from kvstore.manager.migration.import_writer import ImportWriter
+from kvstore.manager.migration.change_tracking import KeyTracker, SourceChanges
+from kvstore.manager.migration.import_writer import INLINE_DUMP_BYTES_MAX, ImportWriter
 from kvstore.manager.migration.importer import Importer
 from kvstore.manager.migration.key_value_record import read_dump
 from kvstore.manager.migration.redis_connection import PAGE_KEYS
@@ -221,6 +222,39 @@ def test_reports_of_both_sides_are_read_during_a_round(
 
     assert steps.count("w") == "".join(steps).count("rrw") == 3
     assert here.dbsize() == 3 * PAGE_KEYS
+
+
+@pytest.mark.parametrize("ending", ["the key stops changing", "the user finishes"])
+def test_large_key_is_not_copied_while_it_keeps_changing(
+    single: Cluster, source: Any, here: Any, monkeypatch: pytest.MonkeyPatch, ending: str
+) -> None:
+    take, is_busy = SourceChanges.take, threading.Event()
+
+    def write_and_take(changes: SourceChanges) -> tuple[set[bytes], bool]:
+        if is_busy.is_set():
+            run_commands(source, "XADD s * f v; XREADGROUP GROUP g ann STREAMS s >; INCR small")
+        return take(changes)
+
+    def take_with_stream(changes: SourceChanges) -> tuple[set[bytes], bool]:
+        """Name the stream in every round, without changing it."""
+        names, checks_streams = take(changes)
+        return names | {b"s"}, checks_streams
+
+    monkeypatch.setattr(SourceChanges, "take", write_and_take)
+    source.xadd("s", {"f": random.Random(1).randbytes(2 * INLINE_DUMP_BYTES_MAX)})
+    source.xgroup_create("s", "g", 0)
+    is_busy.set()
+    with following(single, source) as run:
+        eventually(lambda: int(here.get("small") or 0) >= 2, "two rounds are over")
+        assert here.xlen("s") == 1 and "1 large, busy key left for the stop" in "".join(run.lines)
+        if ending == "the user finishes":
+            monkeypatch.setattr(SourceChanges, "take", take_with_stream)
+        else:
+            is_busy.clear()
+            eventually(lambda: here.xlen("s") > 1, "the stream is copied")
+        assert EQUAL in run.finish()
+
+    assert contents_of(here) == contents_of(source)
 
 
 def test_swap_is_noticed_if_a_busy_source_resets_its_statistics(
