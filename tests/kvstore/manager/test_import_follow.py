@@ -3,6 +3,7 @@
 OTHER_SERVERS may name more programs to test with, separated by colons.
 """
 
+import random
 import signal
 import subprocess
 import sys
@@ -16,7 +17,11 @@ import pytest
 import redis
 
 from kvstore.manager.migration import import_follower
+from kvstore.manager.migration.change_tracking import KeyTracker, SourceChanges
+from kvstore.manager.migration.import_writer import INLINE_DUMP_BYTES_MAX, ImportWriter
+from kvstore.manager.migration.importer import Importer
 from kvstore.manager.migration.key_value_record import read_dump
+from kvstore.manager.migration.redis_connection import PAGE_KEYS
 from kvstore.manager.ports import find_free_ports
 from kvstore.store.data.rdb.serialization import StreamValue, canonical_form
 from kvstore.text.progress_reports import ManagerError
@@ -88,6 +93,18 @@ class Following:
         self.thread.join(WAIT_TIMEOUT_S)
         assert not self.thread.is_alive(), self.lines
         return "\n".join(self.lines)
+
+
+class Ticking:
+    """Stands for the module ``time``. Its clock moves only in ``sleep``, which returns at once."""
+
+    now_s = 0.0
+
+    def monotonic(self) -> float:
+        return self.now_s
+
+    def sleep(self, seconds: float) -> None:
+        self.now_s += seconds
 
 
 @contextmanager
@@ -187,6 +204,56 @@ def test_all_keys_are_compared_again_if_changes_have_no_names(
         output = run.finish()
 
     assert AGAIN in output and EQUAL in output
+    assert contents_of(here) == contents_of(source)
+
+
+def test_reports_of_both_sides_are_read_during_a_round(
+    single: Cluster, source: Any, here: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Either side closes a connection on which too many names wait."""
+    steps: list[str] = []
+    fetch_names, write = KeyTracker.fetch_names, ImportWriter.write
+    monkeypatch.setattr(import_follower, "POLL_INTERVAL_S", -1)
+    monkeypatch.setattr(KeyTracker, "fetch_names", lambda *a: steps.append("r") or fetch_names(*a))
+    monkeypatch.setattr(ImportWriter, "write", lambda *a: steps.append("w") or write(*a))
+    with following(single, source) as run:
+        source.mset({f"k{number}": "v" for number in range(3 * PAGE_KEYS)})
+        assert EQUAL in run.finish()
+
+    assert steps.count("w") == "".join(steps).count("rrw") == 3
+    assert here.dbsize() == 3 * PAGE_KEYS
+
+
+@pytest.mark.parametrize("ending", ["the key stops changing", "the user finishes"])
+def test_large_key_is_not_copied_while_it_keeps_changing(
+    single: Cluster, source: Any, here: Any, monkeypatch: pytest.MonkeyPatch, ending: str
+) -> None:
+    take, is_busy = SourceChanges.take, threading.Event()
+
+    def write_and_take(changes: SourceChanges) -> tuple[set[bytes], bool]:
+        if is_busy.is_set():
+            run_commands(source, "XADD s * f v; XREADGROUP GROUP g ann STREAMS s >; INCR small")
+        return take(changes)
+
+    def take_with_stream(changes: SourceChanges) -> tuple[set[bytes], bool]:
+        """Name the stream in every round, without changing it."""
+        names, checks_streams = take(changes)
+        return names | {b"s"}, checks_streams
+
+    monkeypatch.setattr(SourceChanges, "take", write_and_take)
+    source.xadd("s", {"f": random.Random(1).randbytes(2 * INLINE_DUMP_BYTES_MAX)})
+    source.xgroup_create("s", "g", 0)
+    is_busy.set()
+    with following(single, source) as run:
+        eventually(lambda: int(here.get("small") or 0) >= 2, "two rounds are over")
+        assert here.xlen("s") == 1 and "1 large, busy key left for the stop" in "".join(run.lines)
+        if ending == "the user finishes":
+            monkeypatch.setattr(SourceChanges, "take", take_with_stream)
+        else:
+            is_busy.clear()
+            eventually(lambda: here.xlen("s") > 1, "the stream is copied")
+        assert EQUAL in run.finish()
+
     assert contents_of(here) == contents_of(source)
 
 
@@ -381,6 +448,69 @@ def test_import_fails_if_the_applications_keep_writing(
         eventually(lambda: source.incr("counter") and not run.thread.is_alive(), "it gives up")
 
     assert "not equal: Redis is still being written to, such as 'counter'" in run.lines[-1]
+
+
+def test_import_that_does_not_gain_ends_without_offering_the_switch(
+    single: Cluster, source: Any, here: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(import_follower, "ROUND_S_MAX", 0)
+    monkeypatch.setattr(import_follower, "GAIN_RATIO", 1e-9)
+    source.set("k", "v")
+    run = Following(single, f"redis://127.0.0.1:{port_of(source)}")
+    run.await_line("can't catch up, because Redis changes too fast: the last changes took")
+
+    assert READY not in run.finish() and "too far to switch" in run.lines[-2]
+    assert here.keys() == [b"k"]
+
+
+def test_round_is_given_up_if_far_more_keys_change_than_it_copies(
+    single: Cluster, source: Any, here: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write = ImportWriter.write
+    for name in "POLL_INTERVAL_S", "BACKLOG_TIMEOUT_S", "BACKLOG_KEYS_MAX":
+        monkeypatch.setattr(import_follower, name, -1)
+    monkeypatch.setattr(
+        ImportWriter, "write", lambda *a: source.mset({"a": 1, "b": 1, "c": 1}) and write(*a)
+    )
+    with following(single, source) as run:
+        source.set("k", "v")
+        run.await_line("can't catch up, because Redis changes too fast: 3 changed keys piled up")
+
+    monkeypatch.setattr(ImportWriter, "write", write)
+    with following(single, source) as run:
+        assert EQUAL in run.finish()
+    assert contents_of(here) == contents_of(source)
+
+
+def test_import_that_keeps_starting_over_ends(
+    single: Cluster, source: Any, here: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both sides answer between the failures, so none of them is an outage."""
+    find_changed_here = Importer.find_changed_here
+    monkeypatch.setattr(import_follower, "OUTAGE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(import_follower, "POLL_INTERVAL_S", -1)
+    monkeypatch.setattr(import_follower, "time", Ticking())
+    monkeypatch.setattr(
+        Importer, "find_changed_here", lambda *a: source.swapdb(1, 2) and find_changed_here(*a)
+    )
+    source.set("k", "v")
+    run = Following(single, f"redis://127.0.0.1:{port_of(source)}")
+    run.await_line("start over 5 times. The last reason: Redis has swapped two databases")
+
+    assert READY not in run.finish()
+
+
+def test_replica_is_refused_with_the_address_of_its_master(
+    single: Cluster, source: Any, here: Any, tmp_path: Path
+) -> None:
+    source.config_set("repl-diskless-sync-delay", 0)
+    (tmp_path / "other").mkdir()
+    with real_redis(tmp_path / "other", "--replicaof", "127.0.0.1", str(port_of(source))) as port:
+        replica: Any = redis.Redis(port=port)
+        eventually(lambda: replica.info()["master_link_status"] == "up", "the replica is in sync")
+        output = Following(single, f"redis://127.0.0.1:{port}").finish()
+
+    assert f"Run the same command with its master, 127.0.0.1:{port_of(source)}" in output
 
 
 @pytest.mark.parametrize("rule", ["-client|tracking", "-subscribe", "resetchannels", "-xinfo"])
