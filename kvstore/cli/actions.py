@@ -229,6 +229,7 @@ def _restore_online(operator: ClusterOperator, options: argparse.Namespace) -> N
             report,
             progress,
             database=options.db,
+            to_database=options.to_db,
             force=options.force,
         )
     else:

@@ -253,6 +253,8 @@ def _check_restore(parser: argparse.ArgumentParser, options: argparse.Namespace)
         parser.error("--keys and --to go with --at TIME")
     if options.db is not None and not options.keys:
         parser.error("--db goes with --keys. Any other restore has all databases")
+    if options.to_db is not None and not options.keys:
+        parser.error("--to-db goes with --keys. Any other restore has all databases")
     if options.keys and options.to:
         parser.error(
             "--keys changes the running cluster, and --to writes a file: use only one of them"

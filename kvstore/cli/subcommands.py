@@ -38,6 +38,12 @@ def _parse_database(text: str) -> int | str:
     return text if text == "all" else int(text)
 
 
+def _parse_database_number(text: str) -> int:
+    if not text.isdecimal():
+        raise argparse.ArgumentTypeError(f"expected the number of a database, not {text!r}")
+    return int(text)
+
+
 def _parse_hosts(text: str) -> list[str]:
     """Parse a comma-separated list of host names and IP addresses for certificates.
 
@@ -90,6 +96,7 @@ FLAGS: Final[Mapping[str, Flag]] = {
     "--at": Flag("TIME"),
     "--keys": Flag("PATTERN"),
     "--db": Flag("NUMBER|all", _parse_database),
+    "--to-db": Flag("NUMBER", _parse_database_number),
     "--hosts": Flag("HOST,...", _parse_hosts),
     **dict.fromkeys(("--learner", "--witness", "--json", "--wait", "--watch"), Flag()),
     **dict.fromkeys(("--force", "--dry-run", "--back", "--all", "--once", "--follow"), Flag()),
@@ -299,6 +306,8 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
             "zone of this machine, exact to a quarter of a second. Later writes are left out.",
             "--keys": "With --at: put back the matching keys that the running cluster lacks. '*' means all.",
             "--db": "With --keys: the database. Needed if keys of several databases match.",
+            "--to-db": "With --keys: write into this database, for example to merge an old value "
+            "with a key that was created again.",
             "--to": "With --at: only write a backup of that time.",
             "--from": "With --at: the directories of the nodes and their backups, separated by "
             "commas, if they are not in --data-dir.",

@@ -442,6 +442,7 @@ class ClusterOperator:
         progress: Report = silent,
         *,
         database: DatabaseChoice = None,
+        to_database: int | None = None,
         force: bool = False,
     ) -> None:
         """Restore the matching keys of time ``at`` that are missing, or with ``force`` all."""
@@ -457,7 +458,8 @@ class ClusterOperator:
                 login=current_login(),
             ) as client,
         ):
-            KeyRestore(client, report, progress, force=force).run(store, pattern, database)
+            restore = KeyRestore(client, report, progress, force=force, to_database=to_database)
+            restore.run(store, pattern, database)
 
     def import_from_redis(
         self,

@@ -1,8 +1,10 @@
 """Copying the keys of a past state into a running node."""
 
+import json
 import os
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Final, cast
 
 import pytest
@@ -42,6 +44,7 @@ def restore(
     pattern: str = "*",
     database: DatabaseChoice = None,
     force: bool = False,
+    to_database: int | None = None,
     after_count: Callable[[], object] = lambda: None,
 ) -> list[str]:
     """Restore from the state that ``lines`` made a minute ago, and return the output."""
@@ -56,7 +59,9 @@ def restore(
             after_count()
 
     with past.viewed_at(then_ms):
-        KeyRestore(client, report, silent, force=force).run(past, pattern, database)
+        KeyRestore(client, report, silent, force=force, to_database=to_database).run(
+            past, pattern, database
+        )
     return output
 
 
@@ -71,6 +76,52 @@ def test_keys_that_a_client_creates_after_the_count_are_kept(client: KVStoreClie
     assert client.execute("DBSIZE") == 4
     assert output[0].startswith("Writing 4 keys to database 0. Skipping 0 ")
     assert output[1].startswith("1 key put back. Skipped 3 more")
+    assert all(f'"{key}"' in output[2] for key in ("string", "hash", "long"))
+
+
+def test_skipped_keys_are_named_with_their_reasons(client: KVStoreClient) -> None:
+    client.execute("MSET", "same", "old", "again\x1b[2J", "new")
+
+    output = restore(client, b"MSET same old again\x1b[2J old lost old", b"SET gone v EX 30")
+
+    assert output[2:5] == [
+        'Skipped, because the key has expired since: "gone"',
+        'Skipped, because the key exists with another value or expiry: "again\\u001b[2J"',
+        'Skipped, because the key exists unchanged: "same"',
+    ]
+    assert "--to-db" in output[5]
+
+
+def test_many_skipped_keys_are_listed_in_a_private_file(
+    client: KVStoreClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    names = [*ELEMENTS[:20], b"\xff"]
+    client.execute_many([("SET", key, "new") for key in names])
+
+    output = restore(client, *(b"SET %b old" % key for key in names))
+
+    [path] = tmp_path.glob("*.skipped.jsonl")
+    rows = [json.loads(line) for line in path.read_text().splitlines()]
+    assert {row.get("key") or row["key_base64"] for row in rows} == {*map(str, range(20)), "/w=="}
+    assert output[2].endswith(" and 11 more")
+    assert output[3].startswith(path.name)
+    assert path.stat().st_mode & 0o077 == 0
+
+
+def test_old_values_can_go_into_another_database(client: KVStoreClient) -> None:
+    client.execute("MSET", "k", "new", "long", "new")
+    with pytest.raises(ManagerError, match="would mix them"):
+        restore(client, b"SET k 0", b"IN 3 SET k 3", database="all", to_database=9)
+    with pytest.raises(ManagerError, match="there is no database 16"):
+        restore(client, b"SET k old", to_database=16)
+
+    output = restore(client, b"SET k old", LONG_LIST, to_database=9)
+
+    assert output[0].startswith("Writing 2 keys to database 9. Skipping 0 ")
+    assert client.execute("MGET", "k", "long") == [b"new", b"new"]
+    with client.in_database(9) as ninth:
+        assert ninth.execute_many([("GET", "k"), ("LRANGE", "long", 0, -1)]) == [b"old", ELEMENTS]
 
 
 @pytest.mark.parametrize("force", [False, True])

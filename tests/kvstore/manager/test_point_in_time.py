@@ -341,6 +341,9 @@ def test_point_in_time_restore_puts_selected_keys_back_into_a_running_cluster(
         "Writing 6,001 keys to database 0. Skipping 1 that exist, and 0 that have expired since. "
         "To give existing keys their old values too, add --force.",
         "6,001 keys put back.",
+        'Skipped, because the key exists with another value or expiry: "user:1"',
+        "To merge old and new values, restore the old ones into an unused database: "
+        "add --to-db NUMBER.",
         "Writing 2 keys to databases 0, 3. Skipping 6,001 that have not changed, and 0 that have "
         "expired since.",
         "2 keys put back.",
