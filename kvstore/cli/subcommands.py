@@ -332,9 +332,11 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
         "to",
     ),
     "import": Subcommand(
-        "Copy keys or users from a file, or keys from Redis",
+        "Copy keys or users from a file or from Redis",
         "The file is an export, a dump.rdb or a users.acl. Without --force, no key is replaced. "
-        "For a Redis with a password, set REDISCLI_AUTH. For TLS, write rediss://, and name the CA's "
+        "A running Redis also gives its users and the settings that clients notice, unless they were "
+        "set here. For a Redis with a password, set REDISCLI_AUTH. To give this cluster that "
+        "password, set KV_PASSWORD to it too. For TLS, write rediss://, and name the CA's "
         "file in SSL_CERT_FILE. For a Redis Cluster, name any node. Behind Sentinel or a proxy, name "
         "the master itself. Repeat an import from Redis in the same directory to copy only what has "
         "changed since.",
@@ -346,7 +348,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
         ),
         {
             "--follow": "Keep copying what changes in Redis. Stop your applications, then press "
-            "Ctrl-C or send SIGTERM. Exit status 0 says that both sides are equal.",
+            "Ctrl-C or send SIGTERM. Exit status 0 says that both sides have the same keys.",
             "--force": "Import although keys exist here. A file replaces them; with a running "
             "Redis they keep their values. Also read a dump.rdb although Redis has written to the log next to it since.",
             "--cluster-secret-file": f"If you are locked out: set the users of an ACL file {_WITH_SECRET}",

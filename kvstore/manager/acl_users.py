@@ -65,10 +65,10 @@ def login_for(settings: Settings) -> Login:
     # existing one has stored its users.
     with suppress(AclFileError):
         for line in _default_first(read_acl_file(settings.acl_file)):
-            if _may_manage(line.user) and not line.user.needs_password:
+            if may_manage(line.user) and not line.user.needs_password:
                 is_default = line.user.name == DEFAULT_USER
                 return login if is_default else replace(login, user=line.user.name, password="any")
-            if _may_manage(line.user) and line.password:
+            if may_manage(line.user) and line.password:
                 return replace(login, user=line.user.name, password=line.password)
     return login
 
@@ -80,7 +80,7 @@ def check_login_to_new_cluster(settings: Settings) -> None:
     users = {line.user.name: line.user for line in _default_first(read_first_users(settings))}
     login = login_for(settings)
     user = users.get(login.user or DEFAULT_USER)
-    if user is not None and _may_manage(user):
+    if user is not None and may_manage(user):
         if not user.needs_password or (login.words and user.has_password(login.words[-1])):
             return
         if user.name == DEFAULT_USER and settings.password_file:
@@ -100,7 +100,8 @@ def _default_first(lines: Sequence[AclLine]) -> list[AclLine]:
     return [*(by_name | {line.user.name: line for line in lines}).values()]
 
 
-def _may_manage(user: User) -> bool:
+def may_manage(user: User) -> bool:
+    """Whether the user may send the commands with which the manager runs a cluster."""
     requests = ([b"CLUSTER"], [b"MEMBER", b"LIST"], [b"FAILOVER"])
     return user.is_on and not any(user.denial(lookup(argv), argv) for argv in requests)
 

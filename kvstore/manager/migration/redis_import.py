@@ -1,4 +1,4 @@
-"""Imports the keys of a running Redis, once or until the applications have stopped.
+"""Imports a running Redis' keys, settings and users, once or until the applications have stopped.
 
 The *import record* is a local file that says which keys were imported, and with which values
 (``kvstore/manager/migration/import_record.py``). So a later run copies only what has changed.
@@ -9,21 +9,27 @@ Rule 1: an import never undoes a write or a deletion that was made in this clust
 Rule 2: a key that can't be imported is reported, and does not stop the import of the others.
 
 Rule 3: an import may be interrupted at any time.
+
+Rule 4: settings and users change only after the keys are copied, so that no eviction, timeout or
+password disturbs the copy.
 """
 
 import sqlite3
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
 from kvstore.client import KVStoreClient
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, database_count
 from kvstore.client.login import Login
-from kvstore.client.terminal_output import safe_printer
+from kvstore.client.terminal_output import escaped_line, safe_printer
 from kvstore.errors import AccessError, BadRequestError, KVError
 from kvstore.manager.migration.import_record import ImportRecord
+from kvstore.manager.migration.import_settings import SettingsImport
 from kvstore.manager.migration.import_source import ImportSource
+from kvstore.manager.migration.import_users import UsersImport
 from kvstore.manager.migration.importer import Importer
 from kvstore.manager.migration.skipped_keys import SkippedKeys
 from kvstore.protocol.arguments import DATABASES_MAX
@@ -56,7 +62,7 @@ def import_keys(
     Without that file, the import is refused if the cluster already has some of the keys, or has too
     few databases. ``force`` overrides both checks. With ``follow_until``, changes are copied until
     that function returns True and both sides are equal. Raises ManagerError on failure, and also if
-    any key was skipped.
+    any key was skipped. A setting or user that differs is only reported.
     """
     report = safe_printer(report)
     with ExitStack() as to_close:
@@ -87,11 +93,14 @@ def import_keys(
             )
             to_close.callback(importer.close)
             if follow_until:
+                # Name the differences now, while the applications still run.
+                _report_differences(*_compare_setup(redis, client, login), report)
                 Follower(redis, client, importer, skipped, report, follow_until).run()
             else:
                 _import_once(redis, importer, report)
             for sentence in sorted(skipped.warnings):
                 report(sentence)
+            are_logins_ready = _import_setup(redis, client, login, report)
             if left_out := skipped.save():
                 raise ManagerError(
                     f"the two sides are not equal: {left_out}\n{_CURE}"
@@ -102,8 +111,32 @@ def import_keys(
             raise ManagerError(
                 f"the import has stopped: {str(error).rstrip('.')}. To continue, run the same command"
             ) from error
-    if follow_until:
+    if not are_logins_ready:
+        keys = "Both sides are equal in their keys. " if follow_until else ""
+        report(f"{keys}Check the logins named above before any application uses this cluster.")
+    elif follow_until:
         report("Both sides are equal. Start your applications with the new addresses.")
+
+
+def _compare_setup(
+    redis: ImportSource, client: KVStoreClient, login: Login
+) -> tuple[SettingsImport, UsersImport]:
+    settings = SettingsImport(redis, client)
+    return settings, UsersImport(redis, client, login, is_unprotected=settings.is_redis_unprotected)
+
+
+def _report_differences(settings: SettingsImport, users: UsersImport, report: Report) -> None:
+    for line in (*settings.notes, *users.notes, *users.problems):
+        report(escaped_line(line))
+
+
+def _import_setup(redis: ImportSource, client: KVStoreClient, login: Login, report: Report) -> bool:
+    """Import the settings and users, and return whether all logins work here as in Redis."""
+    settings, users = _compare_setup(redis, client, login)
+    for line in chain(settings.apply(), users.apply()):
+        report(escaped_line(line))
+    _report_differences(settings, users, report)
+    return not users.problems
 
 
 def _import_once(redis: ImportSource, importer: Importer, report: Report) -> None:

@@ -40,7 +40,7 @@ from kvstore.node.service.service import Service
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.slot_map import Shard
 from kvstore.settings.address import Address, parse_host, parse_port
-from kvstore.settings.config import Settings
+from kvstore.settings.config import BY_REDIS_NAME, Settings
 from kvstore.settings.value_types import parse_node_id
 from kvstore.store.state.store import KeyValueStore
 from kvstore.text import manual_links
@@ -207,6 +207,10 @@ def _status_fields(
         "restorable_since_ms": restorable_since_ms,
         "backup": None if backup is None else backup.status_fields(),
         "config_set": config_set or {},  # the values that CONFIG SET has set for all nodes
+        # The settings that this node was started with, by their names in CONFIG.
+        "config_given": [
+            name for name, row in BY_REDIS_NAME.items() if row.name in settings.origins
+        ],
         "uptime_seconds": round(uptime_s, 1),
         "version": PROGRAM.version,
     }

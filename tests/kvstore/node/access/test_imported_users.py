@@ -4,7 +4,7 @@ ACL DRYRUN compares random users with each installed Redis or Valkey, and with O
 """
 
 import random
-import shlex
+import re
 import shutil
 import subprocess
 import sys
@@ -87,15 +87,12 @@ def requests_to_try(arities: dict[str, int]) -> Iterator[list[bytes]]:
 
 
 def import_users(source_port: int, port: int, directory: Path) -> None:
-    page = (ROOT / "docs/FROM_REDIS.md").read_text()
-    [recipe] = [block for block in page.split("```")[1::2] if "ACL LIST" in block]
-    recipe = recipe.removeprefix("bash").replace("-h 10.0.0.9", f"-p {source_port}")
-    manager = shlex.join([sys.executable, str(ROOT / "cluster_manager.py")])
-    recipe = recipe.replace("kv-cluster", f"KV_ENDPOINTS=127.0.0.1:{port} {manager}")
-    done = subprocess.run(
-        ["sh", "-c", recipe], cwd=directory, capture_output=True, text=True, check=False
-    )
-    assert done.stdout.startswith(f"{USERS} users imported"), done.stderr
+    command = [sys.executable, str(ROOT / "cluster_manager.py"), "import"]
+    command += [f"redis://127.0.0.1:{source_port}", f"--endpoints=127.0.0.1:{port}"]
+    # The second import must find that all users are equal.
+    first, second = (subprocess.check_output(command, cwd=directory, text=True) for _ in range(2))
+    assert len(re.findall(r"\bu\d+[,.]", first)) == USERS, first
+    assert "user" not in second
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
