@@ -146,18 +146,25 @@ class UsersImport:
         if extra := sorted(self._ours.keys() - names):
             self.notes.append(f"These users exist only here, and stay: {', '.join(extra)}.")
         users = [user for user in masters[0].values() if isinstance(user, User)]
+        statuses = filter(None, self._client.statuses().values())
+        is_optional = any(status.get("access_optional") for status in statuses)
+        if is_optional and not any(each.name == DEFAULT_USER and each.is_open for each in users):
+            self.problems.append(
+                "Redis needs a login, but --access-optional lets every host in here. Restart the "
+                "nodes without that flag."
+            )
         # Redis' protected mode ends as soon as ``default`` needs a password.
         if is_unprotected or any(
             each.name == DEFAULT_USER and each.needs_password for each in users
         ):
-            self._check_open_users([each.name for each in users if each.is_open])
+            self._check_open_users({each.name for each in users if each.is_open}, is_optional)
 
-    def _check_open_users(self, names: list[str]) -> None:
-        if names:
+    def _check_open_users(self, names: set[str], is_optional: bool) -> None:
+        """Name the users without a password whom this cluster refuses from other machines."""
+        if refused := sorted(names - {DEFAULT_USER} if is_optional else names):
             self.problems.append(
-                f"Redis lets other machines in without a password, as {', '.join(names)}. Here "
-                "they need a password or a certificate, unless they are default and the nodes "
-                "have --access-optional."
+                f"Redis lets other machines in without a password, as {', '.join(refused)}. Here "
+                "only a node's own machine is let in that way, so give each such user a password."
             )
 
     def _compare(self, theirs: User) -> None:

@@ -211,6 +211,7 @@ def _status_fields(
         "config_given": [
             name for name, row in BY_REDIS_NAME.items() if row.name in settings.origins
         ],
+        "access_optional": settings.access_optional,
         "uptime_seconds": round(uptime_s, 1),
         "version": PROGRAM.version,
     }

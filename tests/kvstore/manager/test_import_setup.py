@@ -179,6 +179,29 @@ def test_applications_are_not_started_without_this_clusters_password(
     assert "needs a password here, but none in Redis" in output and START not in output
 
 
+def test_users_without_a_password_are_named_if_redis_lets_other_machines_in(
+    source: Any, here: Any
+) -> None:
+    source.config_set("protected-mode", "no")
+
+    assert "other machines in without a password, as default" in run_import(source, here)
+
+
+@pytest.mark.usefixtures("here")
+def test_cluster_with_optional_access_is_called_open(
+    source: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source.config_set("requirepass", "pw")
+    monkeypatch.setenv("REDISCLI_AUTH", "pw")
+    with (
+        Cluster("--access-optional", nodes=1) as cluster,
+        connect(cluster.address("node1").port) as open_node,
+    ):
+        output = run_import(source, open_node, password="pw")
+
+    assert "--access-optional lets every host in" in output and CHECK in output
+
+
 def test_managed_redis_gets_a_list_of_what_was_not_checked(source: Any, here: Any) -> None:
     set_user(source, "default -config -acl")
 
