@@ -23,6 +23,7 @@ from kvstore.node.access.acl_file import (
     ImportedFile,
     has_administrator,
     may_change_users,
+    may_manage,
     read_acl_file,
     read_first_users,
 )
@@ -30,7 +31,6 @@ from kvstore.node.access.users import User, default_user, parse_stored_user
 from kvstore.protocol.arguments import decode_arg, encode_arg
 from kvstore.settings.config import Settings
 from kvstore.settings.passwords import DEFAULT_USER
-from kvstore.store.commands.registry import lookup
 from kvstore.text.progress_reports import ManagerError, Report, pluralize
 lazy from kvstore.client import KVStoreClient
 
@@ -98,12 +98,6 @@ def _default_first(lines: Sequence[AclLine]) -> list[AclLine]:
     """
     by_name = {DEFAULT_USER: AclLine(0, default_user(), "")}
     return [*(by_name | {line.user.name: line for line in lines}).values()]
-
-
-def may_manage(user: User) -> bool:
-    """Whether the user may send the commands with which the manager runs a cluster."""
-    requests = ([b"CLUSTER"], [b"MEMBER", b"LIST"], [b"FAILOVER"])
-    return user.is_on and not any(user.denial(lookup(argv), argv) for argv in requests)
 
 
 # ---- Import --------------------------------------------------------------------------------------

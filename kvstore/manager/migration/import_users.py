@@ -15,9 +15,8 @@ from typing import Final, cast
 from kvstore.client import KVStoreClient
 from kvstore.client.login import Login
 from kvstore.errors import AccessError, BadRequestError, KVError
-from kvstore.manager.acl_users import may_manage
 from kvstore.manager.migration.import_source import ImportSource
-from kvstore.node.access.acl_file import may_change_users
+from kvstore.node.access.acl_file import may_change_users, may_manage
 from kvstore.node.access.users import User, hash_password, new_user, with_rules
 from kvstore.protocol.arguments import decode_arg, encode_arg
 from kvstore.protocol.replies import Reply

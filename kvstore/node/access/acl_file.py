@@ -174,6 +174,12 @@ def may_change_users(user: User) -> bool:
     return user.is_on and user.denial(lookup(_SET_USER), _SET_USER) is None
 
 
+def may_manage(user: User) -> bool:
+    """Whether the user may send the commands with which the manager runs a cluster."""
+    requests = ([b"CLUSTER"], [b"MEMBER", b"LIST"], [b"FAILOVER"])
+    return user.is_on and not any(user.denial(lookup(argv), argv) for argv in requests)
+
+
 def has_administrator(users: Iterable[User]) -> bool:
     """Whether one of these users can log in and change users."""
     return any(may_change_users(u) and (u.passwords or not u.needs_password) for u in users)
