@@ -38,6 +38,12 @@ def _parse_database(text: str) -> int | str:
     return text if text == "all" else int(text)
 
 
+def _parse_database_number(text: str) -> int:
+    if not text.isdecimal():
+        raise argparse.ArgumentTypeError(f"expected the number of a database, not {text!r}")
+    return int(text)
+
+
 def _parse_hosts(text: str) -> list[str]:
     """Parse a comma-separated list of host names and IP addresses for certificates.
 
@@ -90,6 +96,7 @@ FLAGS: Final[Mapping[str, Flag]] = {
     "--at": Flag("TIME"),
     "--keys": Flag("PATTERN"),
     "--db": Flag("NUMBER|all", _parse_database),
+    "--to-db": Flag("NUMBER", _parse_database_number),
     "--hosts": Flag("HOST,...", _parse_hosts),
     **dict.fromkeys(("--learner", "--witness", "--json", "--wait", "--watch"), Flag()),
     **dict.fromkeys(("--force", "--dry-run", "--back", "--all", "--once", "--follow"), Flag()),
@@ -299,6 +306,8 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
             "zone of this machine, exact to a quarter of a second. Later writes are left out.",
             "--keys": "With --at: put back the matching keys that the running cluster lacks. '*' means all.",
             "--db": "With --keys: the database. Needed if keys of several databases match.",
+            "--to-db": "With --keys: write into this database, for example to merge an old value "
+            "with a key that was created again.",
             "--to": "With --at: only write a backup of that time.",
             "--from": "With --at: the directories of the nodes and their backups, separated by "
             "commas, if they are not in --data-dir.",
@@ -323,9 +332,11 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
         "to",
     ),
     "import": Subcommand(
-        "Copy keys or users from a file, or keys from Redis",
+        "Copy keys or users from a file or from Redis",
         "The file is an export, a dump.rdb or a users.acl. Without --force, no key is replaced. "
-        "For a Redis with a password, set REDISCLI_AUTH. For TLS, write rediss://, and name the CA's "
+        "A running Redis also gives its users and the settings that clients notice, unless they were "
+        "set here. For a Redis with a password, set REDISCLI_AUTH. To give this cluster that "
+        "password, set KV_PASSWORD to it too. For TLS, write rediss://, and name the CA's "
         "file in SSL_CERT_FILE. For a Redis Cluster, name any node. Behind Sentinel or a proxy, name "
         "the master itself. Repeat an import from Redis in the same directory to copy only what has "
         "changed since.",
@@ -337,7 +348,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
         ),
         {
             "--follow": "Keep copying what changes in Redis. Stop your applications, then press "
-            "Ctrl-C or send SIGTERM. Exit status 0 says that both sides are equal.",
+            "Ctrl-C or send SIGTERM. Exit status 0 says that both sides have the same keys.",
             "--force": "Import although keys exist here. A file replaces them; with a running "
             "Redis they keep their values. Also read a dump.rdb although Redis has written to the log next to it since.",
             "--cluster-secret-file": f"If you are locked out: set the users of an ACL file {_WITH_SECRET}",

@@ -23,6 +23,7 @@ from kvstore.node.access.acl_file import (
     ImportedFile,
     has_administrator,
     may_change_users,
+    may_manage,
     read_acl_file,
     read_first_users,
 )
@@ -30,7 +31,6 @@ from kvstore.node.access.users import User, default_user, parse_stored_user
 from kvstore.protocol.arguments import decode_arg, encode_arg
 from kvstore.settings.config import Settings
 from kvstore.settings.passwords import DEFAULT_USER
-from kvstore.store.commands.registry import lookup
 from kvstore.text.progress_reports import ManagerError, Report, pluralize
 lazy from kvstore.client import KVStoreClient
 
@@ -65,10 +65,10 @@ def login_for(settings: Settings) -> Login:
     # existing one has stored its users.
     with suppress(AclFileError):
         for line in _default_first(read_acl_file(settings.acl_file)):
-            if _may_manage(line.user) and not line.user.needs_password:
+            if may_manage(line.user) and not line.user.needs_password:
                 is_default = line.user.name == DEFAULT_USER
                 return login if is_default else replace(login, user=line.user.name, password="any")
-            if _may_manage(line.user) and line.password:
+            if may_manage(line.user) and line.password:
                 return replace(login, user=line.user.name, password=line.password)
     return login
 
@@ -80,7 +80,7 @@ def check_login_to_new_cluster(settings: Settings) -> None:
     users = {line.user.name: line.user for line in _default_first(read_first_users(settings))}
     login = login_for(settings)
     user = users.get(login.user or DEFAULT_USER)
-    if user is not None and _may_manage(user):
+    if user is not None and may_manage(user):
         if not user.needs_password or (login.words and user.has_password(login.words[-1])):
             return
         if user.name == DEFAULT_USER and settings.password_file:
@@ -98,11 +98,6 @@ def _default_first(lines: Sequence[AclLine]) -> list[AclLine]:
     """
     by_name = {DEFAULT_USER: AclLine(0, default_user(), "")}
     return [*(by_name | {line.user.name: line for line in lines}).values()]
-
-
-def _may_manage(user: User) -> bool:
-    requests = ([b"CLUSTER"], [b"MEMBER", b"LIST"], [b"FAILOVER"])
-    return user.is_on and not any(user.denial(lookup(argv), argv) for argv in requests)
 
 
 # ---- Import --------------------------------------------------------------------------------------
