@@ -388,7 +388,7 @@ class Settings:
         "acl-file",
         types.FILE,
         "Redis ACL file, such as users.acl, with the cluster's users. A restart, ACL LOAD or "
-        "kv-cluster import applies an edit. The same on every node.",
+        "an import applies an edit. The same on every node.",
         redis="aclfile",
     )
     cluster_secret_file: Path | None = flag(

@@ -26,6 +26,7 @@ from kvstore.protocol.arguments import encode_arg, printable, wrong_arity
 from kvstore.protocol.replies import OK, Argv, Reply
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.store.state.system_keys import IMPORTED_USER
+from kvstore.text import manual_links
 from kvstore.version import USER_SOURCES_LEVEL
 
 _NO_ACL_FILE: Final = (
@@ -99,7 +100,7 @@ def _check_copy_is_not_outdated(service: Service, lines: Sequence[User]) -> None
         raise BadRequestError(
             f"no user was changed, because {service.settings.acl_file} on {node.identity.node_id} "
             "has missed a change of the users. Copy the current file there. If this one is right, "
-            "apply it with kv-cluster import"
+            f"apply it with {manual_links.cluster_command('import', 'FILE')}"
         )
 
 

@@ -258,7 +258,7 @@ _ACL: Final = SubcommandTable(
     Subcommand("LIST", "Lists all users with their rules.", flags="admin"),
     Subcommand("LOAD [<file> <digest> <hashes> <user> ...]",
                "Replaces all users with those of this node's ACL file. The arguments are only for "
-               "kv-cluster import.",
+               "the import of kv-cluster.",
                flags="admin"),
     Subcommand("LOG [<count>|RESET]", "Shows what was refused, or clears that log.", flags="admin"),
     Subcommand("SAVE", "Not supported: all nodes store the users anyway.", flags="admin"),

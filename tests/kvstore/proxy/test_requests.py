@@ -217,13 +217,15 @@ def test_proxy_does_not_reconnect_a_client_that_an_operator_has_killed(app, dire
 def test_killing_a_user_disconnects_even_a_large_number_of_clients_at_the_proxy(
     proxy, direct, connect, pool_flags
 ):
-    direct.ask("ACL SETUSER many on >secret +ping")
+    direct.ask("ACL SETUSER many on >secret +ping +client|setname")
     apps = [connect(proxy) for _ in range(TOKENS_MAX + 20)]
-    assert all(app.ask_all("AUTH many secret", "PING")[1] == b"PONG" for app in apps)
+    # With so many clients, only those with a name have a connection of their own.
+    request, reply = ("PING", b"PONG") if pool_flags else ("CLIENT SETNAME app", b"OK")
+    assert all(app.ask_all("AUTH many secret", request)[1] == reply for app in apps)
 
     killed_count = direct.ask("CLIENT KILL USER many")
 
-    assert 0 < killed_count < 10 if pool_flags else killed_count == len(apps)
+    assert 0 < killed_count - (0 if pool_flags else len(apps) - 1) < 10
 
     assert {app.read() for app in apps} == {CLOSED}
 
