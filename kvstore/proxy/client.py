@@ -147,7 +147,9 @@ class ProxyClient(asyncio.Protocol):
         self._sender.open(self._backlog, self.upstream.send)
         self._special = SpecialRequests(self._shared, self.upstream)
         self._writer = OrderedWriter(self._shared, self.upstream)
-        self._sent_writes = SentWrites(shared, self.upstream.session, self.upstream.relay)
+        self._sent_writes = SentWrites(
+            shared, self.upstream.session, self.upstream.relay, self._backlog
+        )
 
     def _transition(self, event: str) -> None:
         """Change the state as TRANSITIONS says."""

@@ -4,12 +4,12 @@ If the client gives up, its writes go to ``abandoned_writes.py``, which explains
 as a *digest*: a hash of its bytes, its login and its database.
 
 Rule 1: a client that leaves in a *stall* may resend all that it has written just before. It is a
-stall if a write or a WAIT is unanswered, or if no node serves the client. Replies prove nothing,
+stall if a write is unanswered, or if no node serves the client. Replies prove nothing,
 because a pipeline can arrive in pieces, and its library uses no reply until it has them all.
 
 Rule 2: a client that leaves while a working node has only its read or blocking command has usually
-just stopped. So only the same writes before the same request count as a copy, and only those that do
-harm if they are repeated. That lets a restarted worker send its heartbeat again.
+just stopped. So only its last piece counts, and only if a repetition would change the data. If it was
+short and waited for data, its copy must be followed by a blocking command too.
 
 Rule 3: a transaction is one write, which is sent with its EXEC. After WATCH, it is identified by its
 watched keys and the names of its commands, because a library computes the values anew.
@@ -26,8 +26,8 @@ remembered writes are those of the last run, and of the OLD_RUNS_MAX runs just b
 
 from array import array
 from collections import deque
-from collections.abc import Iterator
-from itertools import chain, islice
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from operator import itemgetter
 from typing import Final
 
@@ -37,18 +37,19 @@ from kvstore.failover.commands import (
     REPEATABLE,
     STATEFUL,
     Request,
-    may_block,
     parse_names,
+    waits_for_data,
 )
 from kvstore.failover.connection_state import ConnectionState
 from kvstore.failover.session import Session, is_lasting_write
-from kvstore.proxy.pool_rules import WAITS, predict_state
+from kvstore.proxy.pool_rules import predict_state
 from kvstore.proxy.relay import REFUSED_EXEC, REFUSED_WRITE, Relay
 from kvstore.proxy.shared import Shared
 
-# Only the first writes of a longer pipeline are remembered. So a pipeline in which half as many
-# have been refused is refused to its end.
+# Only the first writes of a longer piece are remembered. So a piece in which half as many have been
+# refused is refused to its end.
 PIPELINE_WRITES_MAX: Final = 65_536
+RUN_WRITES_MAX: Final = 60_000  # A run may never end, so of a longer one the last writes count.
 PIECE_S_MAX: Final = 1.0
 LONG_PIECE_BYTES_MIN: Final = 4000  # The smallest buffer of a known library has 4 KiB.
 OLD_RUNS_MAX: Final = 16
@@ -66,6 +67,7 @@ class SentWrites:
 
     __slots__ = (
         "_awaited",
+        "_backlog",
         "_batch",
         "_earlier",
         "_has_stalled",
@@ -75,6 +77,7 @@ class SentWrites:
         "_old_runs",
         "_piece_bytes",
         "_piece_s",
+        "_piece_writes_count",
         "_refused_count",
         "_relay",
         "_run_s",
@@ -82,8 +85,11 @@ class SentWrites:
         "_shared",
     )
 
-    def __init__(self, shared: Shared, session: Session, relay: Relay) -> None:
-        self._shared, self._session, self._relay = shared, session, relay
+    def __init__(
+        self, shared: Shared, session: Session, relay: Relay, backlog: Iterable[Request]
+    ) -> None:
+        """``backlog`` always has the client's requests that its session does not have yet."""
+        self._shared, self._session, self._relay, self._backlog = shared, session, relay, backlog
         session.screen = self._screen
         # The writes of the current run: (position, digest) for its latest batch with a write, and
         # the digests of the batches before that.
@@ -91,7 +97,7 @@ class SentWrites:
         self._earlier = array("q")
         # The runs before it, each with the time of its last input.
         self._old_runs: list[tuple[float, array[int]]] = []
-        self._refused_count = self._piece_bytes = 0
+        self._refused_count = self._piece_bytes = self._piece_writes_count = 0
         self._is_in_long_run = False
         self._run_s = self._piece_s = 0.0  # when the current run and piece began
         self._input_s = 0.0  # when input last came
@@ -113,7 +119,8 @@ class SentWrites:
                 self._end_piece()
             if not self._is_in_long_run:
                 self._run_s = time_s
-            self._refused_count, self._piece_bytes, self._piece_s = 0, 0, time_s
+            self._refused_count = self._piece_bytes = self._piece_writes_count = 0
+            self._piece_s = time_s
         self._piece_bytes += size_bytes
         self._input_s = time_s
 
@@ -122,7 +129,7 @@ class SentWrites:
         if not self._session.has_write_in_flight:
             self._retire_batch()
         if self._is_in_long_run:
-            del self._earlier[: -PIPELINE_WRITES_MAX // 2]
+            del self._earlier[:-RUN_WRITES_MAX]
         else:
             self._old_runs.append((self._input_s, self._earlier))
             self._earlier = array("q")
@@ -146,29 +153,22 @@ class SentWrites:
         if self._batch:
             self._retire_batch()
         self._batch, is_first, self._is_new = writes, self._is_new, False
+        self._piece_writes_count += len(writes)
         abandoned, count_before = self._shared.abandoned_writes, self._refused_count
         # After CLIENT REPLY OFF, a client waits for no reply, and would not see a refusal.
         if not (abandoned or count_before) or self._relay.drops_replies:
             return False
         if is_first:
             abandoned.on_first_write(writes[0][1])
-        self._detect_copy_before_wait(batch)
+        has_wait = any(map(waits_for_data, chain(batch, self._session.queued, self._backlog)))
         for at, (position, digest) in enumerate(writes):
-            if abandoned.take(digest) or self._refused_count >= PIPELINE_WRITES_MAX // 2:
+            is_copy = abandoned.take(digest) or (has_wait and abandoned.take(_before_wait(digest)))
+            if is_copy or self._refused_count >= PIPELINE_WRITES_MAX // 2:
                 batch[position] = REFUSED_EXEC if batch[position][0] == b"EXEC" else REFUSED_WRITE
                 writes[at] = _REFUSED, digest
                 self._refused_count += 1
         self._shared.counters.refused_retries += self._refused_count - count_before
         return self._refused_count > count_before
-
-    def _detect_copy_before_wait(self, batch: deque[Request]) -> None:
-        """If the batch is a copy in the sense of rule 2, have its writes refused."""
-        abandoned, digests = self._shared.abandoned_writes, tuple(map(_DIGEST, self._batch))
-        writes_hash = hash(digests)
-        for request in chain(batch, islice(self._session.queued, 1)):
-            if abandoned.take(hash((writes_hash, request))):
-                abandoned.add(filter(_is_harmful_twice, digests))
-                return
 
     # ---- When the client leaves ----
 
@@ -195,7 +195,7 @@ class SentWrites:
         if was_open and self._has_stalled:
             self._abandon_all()
         elif was_open and self._awaited is not None:
-            self._abandon_before_wait(self._awaited)
+            self._abandon_last_piece(self._awaited)
 
     def _abandon_all(self) -> None:
         abandoned, oldest_s = self._shared.abandoned_writes, self._run_s - PAUSE_S
@@ -208,24 +208,23 @@ class SentWrites:
         else:
             abandoned.add_unfenced(session_id, old + self._earlier, self._batch)
 
-    def _abandon_before_wait(self, awaited: Request) -> None:
-        # A slow read may be the first sign of a stall, and end a pipeline of long pieces.
-        if may_block(awaited) and not self._relay.has_sent_write:
-            return
-        digests = tuple(map(_DIGEST, self._batch))
-        if self._earlier:
-            # The copy of several batches would be executed before its awaited request shows up.
-            self._shared.abandoned_writes.add(filter(_is_harmful_twice, (*self._earlier, *digests)))
-        elif any(map(_is_harmful_twice, digests)):
-            self._shared.abandoned_writes.add([hash((hash(digests), awaited))])
+    def _abandon_last_piece(self, awaited: Request) -> None:
+        run = [*self._earlier, *map(_DIGEST, self._batch)]
+        digests = run[max(0, len(run) - self._piece_writes_count) :]
+        if any(digest % 2 for digest in digests):
+            # The copy of a long piece may be executed before its blocking command has arrived.
+            is_tied = waits_for_data(awaited) and self._piece_bytes < LONG_PIECE_BYTES_MIN
+            self._shared.abandoned_writes.add(map(_before_wait, digests) if is_tied else digests)
 
 
-def _is_harmful_twice(digest: int) -> bool:
-    return digest % 2 == 1
+def _before_wait(digest: int) -> int:
+    """Return the digest that stands for a write only if a blocking command follows it."""
+    return ~digest
 
 
 def _awaits_commit(request: Request) -> bool:
-    return is_lasting_write(request) or request[0] in WAITS
+    is_harmless = waits_for_data(request) or request[0].endswith(b"_RO")
+    return is_lasting_write(request) and not is_harmless
 
 
 def _only_reads(state: ConnectionState, batch: deque[Request]) -> bool:

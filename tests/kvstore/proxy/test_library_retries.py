@@ -292,6 +292,31 @@ def test_retry_of_the_last_write_alone_clears_the_writes_before_it(site) -> None
     assert site.connect().call("INCR", "m") == 2
 
 
+@pytest.mark.parametrize("wait", [("BLPOP", "jobs", 0), ("WAIT", 9, 0)])
+@simulated
+def test_earlier_pipelines_cause_no_refusal_while_nothing_fails(site, wait) -> None:
+    writes = [("HINCRBY", "h", field, 1) for field in range(150)]
+    with site.connect() as client:
+        for _ in range(3):
+            client.pipeline(writes)
+        client.sock.sendall(encode(("SET", "worker", "alive")) + encode(wait))
+        assert client.read() == "OK"
+        time.sleep(1)
+
+    assert count_refusals(site.connect().pipeline(writes)) == 0
+
+
+@simulated
+def test_copy_before_a_wait_is_refused_whole_even_without_a_handshake(site) -> None:
+    pipeline = [("DEL", "l"), ("RPUSH", "l", "a"), ("BLPOP", "a", 0.1), ("BLPOP", "b", 0)]
+    for _ in range(2):
+        with Connection(PROXY_ADDRESS, timeout_s=1) as client, pytest.raises(TimeoutError):
+            client.pipeline(pipeline)
+
+    assert site.cluster.primary().call("LRANGE", "l", 0, -1) == [b"a"]
+    assert site.connect().call("DEL", "l") == 1
+
+
 WAITS = [("BLPOP", "jobs", 0), ("XREAD", "BLOCK", 0, "STREAMS", "events", "0")]
 
 

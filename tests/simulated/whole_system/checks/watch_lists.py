@@ -16,8 +16,8 @@ def check_each_tick() -> None:
     """Patch ``Proxy``, so that the check runs before each tick of its watchdog."""
     make_proxy = Proxy.__init__
 
-    def make_checked_proxy(proxy: Proxy, shared) -> None:
-        make_proxy(proxy, shared)
+    def make_checked_proxy(proxy: Proxy, shared, **options) -> None:
+        make_proxy(proxy, shared, **options)
         tick = proxy.watchdog.tick
 
         def checked_tick(**options) -> None:
