@@ -70,7 +70,10 @@ from kvstore.node.daemon.role_log import RoleLog
 from kvstore.node.execution.executor import answer_admin_request
 from kvstore.node.http.server import HttpServer
 from kvstore.node.in_place_of_redis import disposable_store
-from kvstore.node.in_place_of_redis.left_behind import warn_of_changes_left_behind
+from kvstore.node.in_place_of_redis.left_behind import (
+    find_changed_users,
+    warn_of_changes_left_behind,
+)
 from kvstore.node.in_place_of_redis.redis_data import (
     RedisDataError,
     check_redis_files,
@@ -506,6 +509,8 @@ class Server:
         finally:
             bootstrap_listener.close()
         self._reopen_log()
+        if disposable_store.keeps_nothing(self._settings):
+            disposable_store.mark_disposable(self._settings, identity)
         return identity
 
     def _load_state(self) -> StoreMachine:
@@ -612,7 +617,14 @@ class Server:
             deadline = RealDeadline(CATCH_UP_WAIT_S)
             while not service.has_caught_up and deadline.left_s:
                 time.sleep(CATCH_UP_POLL_S)
-            if service.has_caught_up:
+            if not service.has_caught_up:
+                return
+            if find_changed_users(service) or service.runtime_config.cluster_values:
+                log.warning(
+                    'despite `save ""`, this node keeps the store that it has, because commands have '
+                    "changed users or settings in it, which a dump can't hold"
+                )
+            else:
                 service.rdb_saver.make_store_disposable(self._node.identity)
 
     def _run_health_checks(self) -> None:

@@ -45,6 +45,9 @@ class RedisDataFiles:
     appendfilename: str = "appendonly.aof"
     aof_load_truncated: bool = True
     has_save_directive: bool = False  # whether any ``save`` line was given, even ``save ""``
+    # A node deletes its store only for directives without a typo, so these two count invalid ones.
+    has_empty_save: bool = False  # whether the last ``save`` line is ``save ""``
+    may_want_aof: bool = False  # whether the last ``appendonly`` line says anything but "no"
 
     @property
     def saved_dump(self) -> Path:

@@ -58,6 +58,7 @@ _DIRECTIVE_NAME: Final = re.compile(r"[a-z][a-z0-9_.-]+")
 # The parts of names that concern who may connect, or whether data is kept.
 _WORDS_THAT_MATTER: Final = re.compile(
     r"pass|auth|secret|protect|encrypt|cert|cipher|tls|ssl|rename|persist"
+    r"|pwd|requir|^bind|command$|-of$|aof-enable"
     r"|(?<![a-z])(acl|users?|bind|listen|port|allow|deny|join|dir)(?![a-z])"
 )
 _TYPO_RATIO_MIN: Final = 0.8
@@ -335,6 +336,7 @@ def _save(result: Translation, directive: Directive) -> None:
     """Handle ``save``. Several lines accumulate, and an empty one cancels the earlier ones."""
     result.data_files["has_save_directive"] = True
     text = " ".join(directive.values).replace('""', "").strip()
+    result.data_files["has_empty_save"] = not text
     if not re.fullmatch(r"[\d ]*", text):
         raise ValueError("expected pairs of seconds and changes")
     if text and "save" in result.settings:
@@ -396,6 +398,11 @@ def _data_file_name(result: Translation, directive: Directive) -> None:
 
 def _data_file_switch(result: Translation, directive: Directive) -> None:
     result.data_files[directive.name.replace("-", "_")] = YES_OR_NO(_bytes(directive)) == "yes"
+
+
+def _appendonly(result: Translation, directive: Directive) -> None:
+    result.data_files["may_want_aof"] = [each.lower() for each in directive.values] != ["no"]
+    _data_file_switch(result, directive)
 
 
 def _user(result: Translation, directive: Directive) -> None:
@@ -478,7 +485,7 @@ TABLE: Final = (
     ),
     Row(
         "say which [data of Redis](#replace-redis-and-keep-its-keys) the first start loads",
-        {"dbfilename": _or_warning(_data_file_name), "appendonly": _or_warning(_data_file_switch)},
+        {"dbfilename": _or_warning(_data_file_name), "appendonly": _or_warning(_appendonly)},
         {
             **_each("appenddirname appendfilename", _or_warning(_data_file_name)),
             "aof-load-truncated": _or_warning(_data_file_switch),

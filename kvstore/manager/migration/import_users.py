@@ -189,6 +189,11 @@ class UsersImport:
                 rules += encode_arg(" ".join(["resetpass", *theirs.flags, *hashes])).split()
             else:
                 self.problems.append(_describe_other_login(ours, theirs))
+        elif has_all and (extra := {*ours.passwords} - {*theirs.passwords}):
+            self.notes.append(
+                f"The user default keeps {len(extra)} password(s) here that Redis does not accept. "
+                "If Redis has revoked one, remove it with ACL SETUSER default <PASSWORD."
+            )
         if theirs.is_on and _permissions_of(ours) != _permissions_of(theirs):
             if ours.is_unrestricted:
                 text = f"resetkeys resetchannels clearselectors {theirs.permissions_text(list)}"

@@ -298,10 +298,6 @@ def enter_cluster(
                 first = _first_payloads(settings, users)
                 bootstrap_cluster(disk, me._replace(voter=True), first)
             cluster_id = disposable_store.find_last_cluster_id(settings) or new_id()
-            if disposable_store.keeps_nothing(settings):
-                disposable_store.mark_disposable(
-                    settings, Identity(cluster_id, me.member_id, me.node_id)
-                )
             log.info("bootstrapped cluster=%s", cluster_id)
             if warning := unused_data_dirs.data_dir_naming_warning(settings):
                 log.warning("%s", warning)

@@ -4,7 +4,8 @@ Such a node still writes its log and its state while it runs. It deletes them at
 a crash at its next start. That start is then a first one, which loads a dump if there is one.
 
 Rule 1: only a store that is marked as *disposable* is deleted. The mark names the member, so it
-never applies to a store that was created without it.
+never applies to a store that was created without it. It also names the run, by the time of the
+lock file, so it no longer applies once an older release has opened the store.
 
 Rule 2: the mark is removed before another node joins.
 
@@ -23,10 +24,12 @@ from raft.core.membership import Identity
 from raft.storage.disk import sync_directory, write_atomically
 from raft.storage.wal_format import IDENTITY_NAME, decode_identity
 
-_MARK: Final = "disposable"  # The file has the cluster id and the member id.
+_MARK: Final = "disposable"  # The file has the cluster id, the member id and the run.
 # The identity comes last, so that the next start finishes a deletion that was interrupted.
 _STORE_FILES: Final = (
-    *("state.db*", f"log-{'[0-9a-f]' * 8}-*", "erasure", "redis-files.json", "loaded-from-*"),
+    *(f"state.db{suffix}" for suffix in ("", "-wal", "-shm", "-journal", ".quiet")),
+    *(f"log-{'[0-9a-f]' * 8}-*", "erasure", "redis-files.json"),
+    *("loaded-from-redis", "loaded-from-valkey"),
     IDENTITY_NAME,
 )
 
@@ -34,7 +37,7 @@ _STORE_FILES: Final = (
 def keeps_nothing(settings: Settings) -> bool:
     """Whether these are the settings of a single Redis that writes no file by itself."""
     files = settings.redis_files
-    is_off = files.has_save_directive and not (settings.save_points or files.appendonly)
+    is_off = files.has_empty_save and not (settings.save_points or files.may_want_aof)
     wants_data = settings.backup_every_s or settings.restore_from is not None
     return settings.redis.is_single_node and is_off and not (settings.in_memory or wants_data)
 
@@ -45,12 +48,22 @@ def _read_mark(directory: Path) -> list[str]:
     return []
 
 
+def _identify_run(directory: Path) -> str:
+    return str((directory / "lock").stat().st_mtime_ns)
+
+
 def is_disposable(settings: Settings) -> bool:
     """Whether the node's present store is deleted at its stop. Raises DataDirError or OSError."""
-    path, mark = settings.data_dir / IDENTITY_NAME, _read_mark(settings.data_dir)
-    if not (mark and keeps_nothing(settings) and path.exists()):
+    path = settings.data_dir / IDENTITY_NAME
+    if not (keeps_nothing(settings) and (mark := _read_mark(settings.data_dir)) and path.exists()):
         return False
-    return decode_identity(path, path.read_bytes()).member_id in mark
+    member_id = decode_identity(path, path.read_bytes()).member_id
+    return mark[1:] == [member_id, _identify_run(settings.data_dir)]
+
+
+def is_persistent(settings: Settings) -> bool:
+    """Whether this node's writes survive its restart. Raises DataDirError or OSError."""
+    return not (settings.in_memory or is_disposable(settings))
 
 
 def find_last_cluster_id(settings: Settings) -> str:
@@ -59,7 +72,7 @@ def find_last_cluster_id(settings: Settings) -> str:
 
 
 def mark_disposable(settings: Settings, identity: Identity) -> None:
-    text = f"{identity.cluster_id} {identity.member_id}\n"
+    text = f"{identity.cluster_id} {identity.member_id} {_identify_run(settings.data_dir)}\n"
     write_atomically(settings.data_dir / _MARK, text.encode())
 
 

@@ -10,18 +10,22 @@ from kvstore.store.state.system_keys import FILE_USER, USER
 log = logging.getLogger(__name__)
 
 
-def warn_of_changes_left_behind(service: Service) -> None:
-    """Log the users and settings that commands have changed. Call this at the node's stop."""
+def find_changed_users(service: Service) -> list[str]:
+    """Return the printable names of the users that differ from the node's files."""
     store = service.store
     with service.machine.metadata_lock():
         names = {*store.user_names(), *map(encode_arg, recorded_names(store))}
-    users = [
+    return [
         printable(name)
         for name in sorted(names)
         if store.system_value(USER + name)
         != (store.system_value(FILE_USER + name) or first_text(store, name) or None)
     ]
-    if users:
+
+
+def warn_of_changes_left_behind(service: Service) -> None:
+    """Log the users and settings that commands have changed. Call this at the node's stop."""
+    if users := find_changed_users(service):
         log.warning(
             "a Redis here would not have the changes of these users, and would accept their old "
             "passwords: %s. Before you go back, copy their lines from ACL LIST into its configuration",

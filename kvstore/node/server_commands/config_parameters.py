@@ -14,6 +14,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
 
+from kvstore.node.in_place_of_redis.disposable_store import is_persistent
 from kvstore.node.server_commands.advertised_master import advertised_status
 from kvstore.node.server_commands.discovery_commands import (
     guaranteed_copies,
@@ -216,7 +217,9 @@ _OWN: Final[dict[str, Parameter]] = {
     **_FROM_ROWS,
     # The following parameters report what this store does. Client libraries read some of them on
     # every connect.
-    "appendonly": _guarantee(lambda s: _yes_or_no(not s.settings.in_memory), "no", "--in-memory"),
+    "appendonly": _guarantee(
+        lambda s: _yes_or_no(is_persistent(s.settings)), "no", '--in-memory, or with save ""'
+    ),
     "appendfsync": _guarantee(
         lambda s: s.settings.fsync, "no", "--fsync no", enum_parser("everysec", "always", "no")
     ),

@@ -31,6 +31,7 @@ from functools import lru_cache
 from typing import Final
 
 from kvstore.node.client_state.client import Client
+from kvstore.node.in_place_of_redis.disposable_store import is_persistent
 from kvstore.node.memory.resident_memory import read_proc_file, resident_bytes
 from kvstore.node.server_commands.admin_commands import NodeRole, applied_index_and_hash
 from kvstore.node.server_commands.advertised_master import as_advertised
@@ -399,7 +400,7 @@ def _persistence_section(service: Service, status: NodeStatus) -> Section:
         "rdb_current_bgsave_time_sec": saves.current_save_duration_s,
         "rdb_saves": saves.count,
         "rdb_last_cow_size": 0,
-        "aof_enabled": int(not service.settings.in_memory),
+        "aof_enabled": int(is_persistent(service.settings)),
         "aof_rewrite_in_progress": 0,
         "aof_rewrite_scheduled": 0,
         "aof_last_rewrite_time_sec": -1,

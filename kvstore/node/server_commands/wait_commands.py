@@ -22,6 +22,7 @@ from typing import Final
 from kvstore.errors import BadRequestError
 from kvstore.node.client_state.client import Client
 from kvstore.node.client_state.client_states import IN_EXEC, WAIT_FAILED, WAIT_TIMED_OUT
+from kvstore.node.in_place_of_redis.disposable_store import is_persistent
 from kvstore.node.peers.cluster_query import ClusterQuery
 from kvstore.node.server_commands.discovery_commands import guaranteed_copies
 from kvstore.node.server_commands.registration import handles
@@ -260,7 +261,7 @@ def _query_primary(service: Service, status: NodeStatus) -> dict[MemberId, int]:
 
 def _fsyncs_before_ack(service: Service) -> bool:
     """Whether this node syncs each entry to a disk before it acknowledges it."""
-    return service.settings.fsync == "always" and not service.settings.in_memory
+    return service.settings.fsync == "always" and is_persistent(service.settings)
 
 
 def _report_fsync_policy(service: Service, args: Argv) -> Iterator[bytes]:

@@ -166,7 +166,8 @@ class Host:
     def restore(self, killed_at_step: int = NEVER) -> bool:
         """Run ``restore``, and return whether it started a node before the manager was killed."""
         return self._serves(
-            lambda manager: manager.restore(self._backup, True, silent), killed_at_step
+            lambda manager: manager.restore(self._backup, True, silent, unprotected=True),
+            killed_at_step,
         )
 
     def _serves(self, action: Callable[[ClusterManager], None], killed_at_step: int) -> bool:

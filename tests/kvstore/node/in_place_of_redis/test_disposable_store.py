@@ -1,6 +1,7 @@
 """A lone node with ``save ""`` and ``appendonly no`` forgets its writes. Simulated nodes."""
 
 import json
+import os
 
 import pytest
 
@@ -78,3 +79,48 @@ def test_store_is_kept_if_the_next_start_asks_for_that(node: Node) -> None:
     for lines in (["appendonly yes"], NOTHING):
         restart_with_conf(node, *lines)
         assert ask(node, "", "GET k") == b"v"
+
+
+@pytest.mark.parametrize("lines", [("save 60", "appendonly no"), ('save ""', "appendonly true")])
+@simulated
+def test_directive_with_a_typo_never_deletes_the_store(node: Node, lines: tuple[str, ...]) -> None:
+    restart_with_conf(node, *lines)
+    assert ask(node, "", "SET k v") == OK
+
+    restart_with_conf(node, *lines)
+
+    assert ask(node, "", "GET k") == b"v"
+
+
+@pytest.mark.parametrize("change", ["ACL SETUSER app on >pw", "CONFIG SET timeout 77"])
+@simulated
+def test_store_with_changes_that_no_dump_holds_is_kept(node: Node, change: str) -> None:
+    restart_with_conf(node, "appendonly yes")
+    assert ask(node, "", change) == OK
+    before = ask(node, "", "ACL USERS"), ask(node, "", "CONFIG GET timeout")
+
+    for _ in range(2):
+        restart_with_conf(node, *NOTHING)
+
+    assert (ask(node, "", "ACL USERS"), ask(node, "", "CONFIG GET timeout")) == before
+
+
+@simulated
+def test_store_that_an_older_release_has_opened_keeps_its_keys(node: Node) -> None:
+    restart_with_conf(node, *NOTHING)
+    assert ask(node, "", "SET k v") == OK
+    node.kill()
+    (lock,) = node.data_dir.rglob("lock")
+    os.utime(lock, (1, 1))  # Each release writes its pid into this file.
+
+    restart_with_conf(node, *NOTHING)
+
+    assert ask(node, "", "GET k") == b"v"
+
+
+@simulated
+def test_node_that_keeps_nothing_promises_no_durability(node: Node) -> None:
+    restart_with_conf(node, *NOTHING)
+
+    assert "aof_enabled:0" in str(ask(node, "", "INFO persistence"))
+    assert "started with" in str(ask(node, "", "CONFIG SET appendonly yes"))
