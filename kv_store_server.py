@@ -64,16 +64,16 @@ from kvstore.node.bootstrap.unused_data_dirs import is_locked
 from kvstore.node.connections.listener import TCPServer
 from kvstore.node.connections.unix_socket import SocketTakenError, check_socket_file
 from kvstore.node.daemon import daemon, log_output, start_checks
+from kvstore.node.daemon.changes_left_behind import (
+    find_changed_users,
+    warn_of_changes_left_behind,
+)
 from kvstore.node.daemon.data_access import check_memory_dir_is_ours, make_data_private
 from kvstore.node.daemon.last_flags import write_last_flags
 from kvstore.node.daemon.role_log import RoleLog
 from kvstore.node.execution.executor import answer_admin_request
 from kvstore.node.http.server import HttpServer
 from kvstore.node.in_place_of_redis import disposable_store
-from kvstore.node.in_place_of_redis.left_behind import (
-    find_changed_users,
-    warn_of_changes_left_behind,
-)
 from kvstore.node.in_place_of_redis.redis_data import (
     RedisDataError,
     check_redis_files,

@@ -47,6 +47,7 @@ from kvstore.store.data.rdb.rdb_file_reader import (
 from kvstore.store.data.rdb.serialization import RdbError
 from kvstore.store.state.memory_budget import data_bytes_max, release_freed_memory_to_os
 from kvstore.store.state.store import KeyValueStore
+from kvstore.system.open_files import is_open_for_writing
 from kvstore.system.sd_notify import extend_start_timeout
 from kvstore.text import manual_links
 from raft.storage.disk import sync_directory, write_atomically
@@ -120,6 +121,8 @@ def check_redis_files(settings: Settings, *, has_cluster: bool, is_dry_run: bool
             "it. If the cluster has this data, or does not need it, move it to another directory. "
             f"See {manual_links.REPLACING_REDIS}"
         )
+    if may_load and not (is_dry_run or is_elsewhere or saves_apart or settings.in_memory):
+        _refuse_running_redis(found)
     _claim_store(settings, is_new=True, is_dry_run=is_dry_run)
     if may_load and found.paths:
         if is_dry_run:
@@ -131,6 +134,16 @@ def check_redis_files(settings: Settings, *, has_cluster: bool, is_dry_run: bool
         (settings.data_dir / _LOADED).unlink(missing_ok=True)  # a failed load may have left it
     _check_for_changes(settings, found, is_dry_run=is_dry_run)
     return False
+
+
+def _refuse_running_redis(found: FoundFiles) -> None:
+    """Raise ConfigError if a Redis still appends to the files that this node would take over."""
+    for path in found.aof:
+        if is_open_for_writing(path):
+            raise ConfigError(
+                f"another process, probably a running Redis, has {path} open for writing. To replace "
+                "that Redis, stop it first. To try a node beside it, give the node its own --data-dir"
+            )
 
 
 def has_loaded_redis_data(settings: Settings) -> bool:

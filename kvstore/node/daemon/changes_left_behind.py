@@ -27,8 +27,9 @@ def warn_of_changes_left_behind(service: Service) -> None:
     """Log the users and settings that commands have changed. Call this at the node's stop."""
     if users := find_changed_users(service):
         log.warning(
-            "a Redis here would not have the changes of these users, and would accept their old "
-            "passwords: %s. Before you go back, copy their lines from ACL LIST into its configuration",
+            "a Redis here would not have the changes of these users, and would accept any old "
+            "passwords: %s. Before you go back, start this node once more, and copy their lines from "
+            "ACL LIST into Redis' configuration",
             ", ".join(users),
         )
     if values := service.runtime_config.cluster_values:
