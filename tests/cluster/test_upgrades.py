@@ -240,8 +240,13 @@ def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
             cluster.run_program(older)
             cluster.kill(back)
             cluster.start(back)
+            # If the node has saved its state at the new level, the older program can't even start.
+            (log,) = (node.log for node in cluster.manager.nodes if node.node_id == back)
             cluster.eventually(
-                lambda: PROGRAM.version in ((cluster.status(back) or {}).get("trouble") or ""),
+                lambda: (
+                    PROGRAM.version in ((cluster.status(back) or {}).get("trouble") or "")
+                    or "Start the version of the program that wrote it" in log.read_text()
+                ),
                 "the older program says which one is needed",
             )
 
