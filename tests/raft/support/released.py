@@ -57,7 +57,9 @@ def sampled(versions: Iterable[str], in_ci: Container[str] = (LAST_RELEASE,)) ->
 
 def older_tree(directory: Path, version: str) -> Path:
     """Copy a release's files into ``directory``. Skip the test if there is no git history."""
-    return shutil.copytree(cached_tree(version), directory, dirs_exist_ok=True)
+    # Another test may be running the cached tree, and Python's temporary files then come and go.
+    temporary = shutil.ignore_patterns("*.pyc.*")
+    return shutil.copytree(cached_tree(version), directory, ignore=temporary, dirs_exist_ok=True)
 
 
 def cached_tree(version: str) -> Path:

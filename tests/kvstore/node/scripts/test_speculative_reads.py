@@ -489,7 +489,7 @@ def test_no_two_scripts_in_the_cluster_see_the_same_timestamp(
         trio.ask(trio.primary(), "FAILOVER")
         time_replies = [time_reply for each in asked for time_reply in each.result()]
 
-    assert all(isinstance(time_reply, bytes) for time_reply in time_replies)
+    assert [each for each in time_replies if not isinstance(each, bytes)] == []
     assert len({*map(str, time_replies)}) == 600
 
 
