@@ -613,12 +613,7 @@ class Server:
         """Make an existing store disposable, if this node was told to keep nothing."""
         settings, service = self._settings, self._service
         is_due = disposable_store.keeps_nothing(settings) and service.is_only_member
-        if is_due and not disposable_store.is_disposable(settings):
-            deadline = RealDeadline(CATCH_UP_WAIT_S)
-            while not service.has_caught_up and deadline.left_s:
-                time.sleep(CATCH_UP_POLL_S)
-            if not service.has_caught_up:
-                return
+        if is_due and not disposable_store.is_disposable(settings) and self._await_catch_up():
             if find_changed_users(service) or service.runtime_config.cluster_values:
                 log.warning(
                     'despite `save ""`, this node keeps the store that it has, because commands have '
@@ -626,6 +621,13 @@ class Server:
                 )
             else:
                 service.rdb_saver.make_store_disposable(self._node.identity)
+
+    def _await_catch_up(self) -> bool:
+        """Wait briefly for the node to apply its log, and return whether it has."""
+        deadline = RealDeadline(CATCH_UP_WAIT_S)
+        while not self._service.has_caught_up and deadline.left_s:
+            time.sleep(CATCH_UP_POLL_S)
+        return self._service.has_caught_up
 
     def _run_health_checks(self) -> None:
         try:
@@ -676,12 +678,9 @@ class Server:
         if len(self._node.membership.members) > 1:
             return "the cluster has other nodes, which may take more writes"
         # A node that is stopped right after its start may still be applying its log.
-        deadline = RealDeadline(CATCH_UP_WAIT_S)
-        while not self._service.has_caught_up:
-            if not (deadline.left_s and self._service.rdb_saver.handover.is_due):
-                return "the node has not applied its whole log yet"
-            time.sleep(CATCH_UP_POLL_S)
-        return ""
+        if self._service.rdb_saver.handover.is_due:
+            self._await_catch_up()
+        return "" if self._service.has_caught_up else "the node has not applied its whole log yet"
 
     def _abandon_snapshot(self) -> bool:
         """Return True if a received snapshot is being loaded, so that the process should just exit.

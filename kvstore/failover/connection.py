@@ -309,10 +309,8 @@ class FailoverConnection(Link):
 
     async def _resubscribe(self, outage: Outage, deadline: Deadline) -> None:
         """Continue the subscriptions at the new node, with the first message that was not read."""
-        subscriptions, is_target = (
-            self._session.subscriptions,
-            self._session.state.tracking.is_target,
-        )
+        subscriptions = self._session.subscriptions
+        is_target = self._session.state.tracking.is_target
         requests = [subscriptions.resubscribe(renews_invalidations=is_target)]
         if is_target:
             requests.append(subscriptions.renew_invalidations())

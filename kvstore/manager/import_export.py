@@ -101,7 +101,7 @@ def _export_lines(state: Path) -> Iterator[dict[str, object] | str]:
             row = keys.row(key)
             assert row is not None
             expires_at_ms, content = keys.expiry_ms(key), export_value(keys, row[3])
-            fields: dict[str, object] = _text_or_base64_field("key", key)
+            fields: dict[str, object] = encode_bytes_field("key", key)
             if keys.number:
                 fields["database"] = keys.number
             if expires_at_ms is not None:
@@ -109,13 +109,14 @@ def _export_lines(state: Path) -> Iterator[dict[str, object] | str]:
             if not isinstance(content, bytes):
                 yield fields | to_json(content)
             elif (document := _parse_single_line_json(content)) is None:
-                yield fields | _text_or_base64_field("text", content)
+                yield fields | encode_bytes_field("text", content)
             else:
                 # Insert the document verbatim. Encoding it again would turn 1.10 into 1.1.
                 yield f'{json.dumps(fields, ensure_ascii=False)[:-1]}, "value": {document}}}'
 
 
-def _text_or_base64_field(name: str, data: bytes) -> dict[str, object]:
+def encode_bytes_field(name: str, data: bytes) -> dict[str, object]:
+    """Return the JSON field for these bytes: as text if they are UTF-8, and otherwise in Base64."""
     try:
         return {name: data.decode()}
     except UnicodeDecodeError:

@@ -10,7 +10,6 @@ Rule 2: a key appears whole or not at all. So an interrupted restore can simply 
 Rule 3: every key that is skipped is named, unless ``force`` finds that it has its old value.
 """
 
-import base64
 import json
 import secrets
 from collections import Counter, defaultdict
@@ -29,6 +28,7 @@ from kvstore.client.value_to_commands import (
     without_replacing,
 )
 from kvstore.errors import BadRequestError, ForbiddenError, KVError, TooLargeError
+from kvstore.manager.import_export import encode_bytes_field
 from kvstore.manager.migration.copying import batch_by_size
 from kvstore.manager.timestamps import to_unix_ms
 from kvstore.protocol.glob_patterns import compile_glob
@@ -302,12 +302,8 @@ def _quote(key: bytes) -> str:
 
 def _json_line(database: int, key: bytes, why: str) -> bytes:
     """Return a line of the list of skipped keys. It names the key as an export does."""
-    try:
-        name = {"key": key.decode()}
-    except UnicodeDecodeError:
-        name = {"key_base64": base64.b64encode(key).decode()}
-    row = json.dumps({**name, "database": database, "why": why}, ensure_ascii=False)
-    return escaped_line(row).encode() + b"\n"
+    fields = encode_bytes_field("key", key) | {"database": database, "why": why}
+    return escaped_line(json.dumps(fields, ensure_ascii=False)).encode() + b"\n"
 
 
 def _split_into_pages(keys: Keyspace, names: Iterable[bytes]) -> Iterator[list[bytes]]:

@@ -232,11 +232,8 @@ async def _run(
     inherited: list[socket.socket],
     flush_log: Callable[[], None],
 ) -> None:
-    proxy, stop, loop = (
-        Proxy(shared, always_lends=args.pool),
-        asyncio.Event(),
-        asyncio.get_running_loop(),
-    )
+    proxy = Proxy(shared, always_lends=args.pool)
+    stop, loop = asyncio.Event(), asyncio.get_running_loop()
 
     def flush_periodically() -> None:
         flush_log()

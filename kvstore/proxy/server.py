@@ -125,9 +125,8 @@ class Proxy:
         elif len(self.clients) < self.clients_max:
             shared.counters.connections += 1
             is_pooled = self._lending.should_lend(len(self.clients), now_s())
-            self.clients[ProxyClient(shared, transport, self._forget, is_pooled=is_pooled)] = (
-                now_s()
-            )
+            client = ProxyClient(shared, transport, self._forget, is_pooled=is_pooled)
+            self.clients[client] = now_s()
         else:
             shared.counters.refused_connections += 1
             log.warning("refused a client: %d are connected (see ulimit -n)", len(self.clients))

@@ -21,9 +21,7 @@ from kvstore.node.persistence.snapshots import read_header, read_system_value
 from kvstore.node.persistence.state_schema import StateDbError
 from kvstore.protocol.arguments import encode_arg
 from kvstore.settings.config import ConfigError, Settings
-from kvstore.settings.container import (
-    OWN_PASSWORD_VARIABLES,
-)
+from kvstore.settings.container import OWN_PASSWORD_VARIABLES
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.store.state.system_keys import USER
 from kvstore.version import PASSWORD_RECORD_LEVEL
